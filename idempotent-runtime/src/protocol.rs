@@ -4,6 +4,7 @@ use std::{mem, time::Duration};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use serde::Serialize;
+use serde_json::json;
 
 use crate::settings::{OnStoreFailure, Settings};
 
@@ -21,14 +22,14 @@ pub(crate) fn remove_own_headers(headers: &mut HeaderMap, settings: &Settings) {
 }
 
 /// The rules of an API standard for idempotency keys. The default is the IETF draft
-/// `draft-ietf-httpapi-idempotency-key-header-07`. This example follows the [Universal Commerce
-/// Protocol](Self::ucp), but has error responses of its own:
+/// `draft-ietf-httpapi-idempotency-key-header-07`. This example follows the draft, but has
+/// error responses of its own:
 ///
 /// ```
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, protocol::Protocol};
 ///
-/// let protocol =
-///     Protocol::ucp().error_body(|problem| serde_json::json!({ "error": problem.name }).to_string());
+/// let protocol = Protocol::default()
+///     .error_body(|problem| serde_json::json!({ "error": problem.name }).to_string());
 /// let runtime = IdempotencyRuntime::builder(Caller::subject())
 ///     .protocol(protocol)
 ///     .build()?;
@@ -56,6 +57,24 @@ pub struct Protocol {
 impl Protocol {
     /// The rules of the Agentic Commerce Protocol, revision 2026-04-17, from section 6 of its RFC
     /// about checkouts. The [guide](crate::guide::settings#protocols) lists them.
+    ///
+    /// ACP also replays a 4xx, which this preset does not turn on. The reason is that a stored
+    /// response **commits the writes of a handler with `transaction`**. Suppose that a handler marks
+    /// an order as paid, and then returns a 402 to roll that back. With a stored 402, the order stays
+    /// paid. If none of your handlers relies on such a rollback, add this `verdict`:
+    ///
+    /// ```
+    /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict, protocol::Protocol};
+    ///
+    /// let builder = IdempotencyRuntime::builder(Caller::subject())
+    ///     .protocol(Protocol::acp())
+    ///     .verdict(|response| match response.status.as_u16() {
+    ///         // These statuses ask for a retry, so a replay would block the key for a day.
+    ///         401 | 408 | 429 | 500.. => Verdict::Release,
+    ///         _ => Verdict::Store,
+    ///     });
+    /// # drop(builder);
+    /// ```
     ///
     /// This function keeps following that revision. A later revision with incompatible rules will
     /// get a new function.
@@ -85,6 +104,7 @@ impl Protocol {
         Self {
             reused_status: Some(StatusCode::CONFLICT),
             needs_store: true,
+            error_body: Some(ucp_error),
             min_retention: DAY,
             ..Self::default()
         }
@@ -221,13 +241,27 @@ pub enum RetryAdvice {
 }
 
 fn acp_error(problem: &ProblemDetails) -> String {
+    let kind = match problem.status {
+        503 => "service_unavailable",
+        500.. => "processing_error",
+        _ => "invalid_request",
+    };
     let code = match problem.name {
         "key-reused" => "idempotency_conflict".to_owned(),
-        "in-flight" => "idempotency_in_flight".to_owned(),
         "key-missing" => "idempotency_key_required".to_owned(),
+        _ => error_code(problem),
+    };
+    json!({ "type": kind, "code": code, "message": problem.detail }).to_string()
+}
+
+fn ucp_error(problem: &ProblemDetails) -> String {
+    json!({ "code": error_code(problem), "content": problem.detail }).to_string()
+}
+
+/// The name of a problem in snake case, such as `idempotency_in_flight`.
+fn error_code(problem: &ProblemDetails) -> String {
+    match problem.name {
         "about:blank" => "request_failed".to_owned(),
         name => format!("idempotency_{}", name.replace('-', "_")),
-    };
-    let message = &problem.detail;
-    serde_json::json!({ "type": "invalid_request", "code": code, "message": message }).to_string()
+    }
 }

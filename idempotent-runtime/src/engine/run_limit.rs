@@ -22,7 +22,7 @@ pub(super) struct RunLimit {
     running: Mutex<HashMap<u64, usize>>,
 }
 
-/// One slot of `max_in_flight`. Dropping the permit frees the slot.
+/// The right to run. For a request, it holds one slot of `max_in_flight` until it is dropped.
 pub(super) struct RunPermit {
     engine: Arc<Engine>,
     caller: Option<u64>,
@@ -30,11 +30,12 @@ pub(super) struct RunPermit {
 }
 
 impl RunPermit {
+    /// A permit that takes no slot. The worker has its own limit, and must not crowd out requests.
     pub(super) fn without_limit(engine: &Arc<Engine>) -> Self {
         Self {
             engine: Arc::clone(engine),
             caller: None,
-            _run: engine.runs.token(),
+            _run: engine.uncounted_runs.token(),
         }
     }
 

@@ -90,8 +90,10 @@ impl IdempotencyContext {
     /// The client's key.
     ///
     /// **Do not send it to a provider unchanged.** A client can choose the key of another client,
-    /// or the provider key of a workflow's step. Put a prefix with the caller before it:
-    /// `format!("client:{user_id}:{key}")`.
+    /// or the provider key of a workflow's step. It can also use one key on two routes, and then pay
+    /// once for two sales. So put the operation and the caller before it, as in
+    /// `format!("client:buy-ticket:{user_id}:{key}")`. The [guide](crate::guide::workflow_reference)
+    /// says what else this prefix must contain.
     #[must_use]
     pub fn key(&self) -> Option<&IdempotencyKey> {
         self.keyed_run().map(|run| &run.key)

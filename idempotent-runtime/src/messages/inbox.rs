@@ -206,8 +206,8 @@ impl<DB: SqlDatabase> Inbox<DB> {
     ///
     /// # Errors
     ///
-    /// The handler or the database has failed. [`Permanent`](Failure::Permanent): the message id is
-    /// empty, longer than 255 bytes, or has control characters.
+    /// The handler or the database has failed. [`Permanent`](Failure::Permanent): the id, the type
+    /// or the fact of the message is empty, longer than 255 bytes, or has control characters.
     pub async fn process<T, E, H, F>(
         &self,
         message: &Message,
@@ -241,12 +241,13 @@ impl<DB: SqlDatabase> Inbox<DB> {
     ///
     /// # Errors
     ///
-    /// The database has failed, or the message id is not valid: see [`process`](Self::process).
+    /// The database has failed, or the message is not valid: see [`process`](Self::process).
     pub async fn try_begin(
         &self,
         message: &Message,
     ) -> Result<Option<InboxTransaction<DB>>, Failure> {
         check_name("message id", &message.id)?;
+        check_name("event type", &message.event_type)?;
         if let Some(fact) = &message.fact {
             check_name("fact of the event", fact)?;
         }

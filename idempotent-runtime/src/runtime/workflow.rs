@@ -42,13 +42,17 @@ impl IdempotencyRuntime {
     /// An id has 1 to 255 bytes, has no control characters, and does not begin with `request:`. All
     /// workflows share one space of ids, whatever their [name](Workflow::NAME). **An id stays taken
     /// for a week after its workflow has ended.** If your job may repeat an id later, let the first
-    /// step check your own table.
+    /// step check your own table. Provider keys are derived from the id and the namespace. So stores
+    /// that share an account at a provider need different namespaces, or different ids.
     ///
-    /// The write is not part of your transaction, so the workflow can begin before you commit. If
-    /// its first step does not find your row, return an error: then the step is tried again.
-    /// Better, call this from a job that lists the pending rows, or from a consumer of the outbox.
-    /// A further call right after your commit saves the delay, but is not enough alone: if it fails
-    /// or the process dies, a retry of the request may get a replay, and nothing starts the workflow.
+    /// If this process ends soon, the worker of another replica must finish the workflow.
+    /// [`find`](crate::operator::OperatorHandle::find) tells whether it has ended.
+    ///
+    /// The write is not part of your transaction, so **call this only after your commit**. Otherwise a
+    /// rollback leaves a workflow that waits for its row for ever. But the process can also die just
+    /// after the commit. So commit a row for the work, and start it from code that runs again: a job
+    /// that lists the pending rows, a consumer of the outbox, or a request that the client repeats.
+    /// That request must call this method each time, and not get a replay.
     ///
     /// Inside a write transaction on SQLite, this method cannot get the lock. The limit for each
     /// caller does not apply.
@@ -56,8 +60,9 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// - [`WorkflowIdTaken`](crate::ErrorKind::WorkflowIdTaken): a workflow with another name or input has
-    ///   this id. That is expected after a deployment with a new [name](Workflow::NAME), so a job
-    ///   should log this error and go on with its next row.
+    ///   this id. Your input was not stored. That is harmless only if an earlier version has started
+    ///   the same work under another [name](Workflow::NAME). Otherwise two pieces of work share an
+    ///   id, for example because it lacks the [tenant](crate::guide::tenants).
     /// - [`Store`](crate::ErrorKind::Store): the store cannot be used. The workflow may still have been
     ///   started, so repeat the call with the same id.
     /// - [`InvalidArgument`](crate::ErrorKind::InvalidArgument): the id is malformed, or the input is too
@@ -84,7 +89,11 @@ impl IdempotencyRuntime {
     /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,
     /// malformed or finished id is no error, because a provider also reports payments that are not
     /// yours. A wake-up ends neither a pause nor a backoff after crashes. Each one can cost checks,
-    /// so verify the signature of a webhook first, or limit its rate.
+    /// so verify the signature of a webhook first. Do not call this from a page that a customer can
+    /// reload, unless you limit its rate.
+    ///
+    /// On SQLite, call this after your write transaction. Inside it, this method would wait for the
+    /// lock that your transaction holds.
     ///
     /// ```
     /// use axum::http::StatusCode;

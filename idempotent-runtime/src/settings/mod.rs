@@ -217,7 +217,7 @@ settings! {
 
         /// How many handlers of requests with a key run at the same time. Further requests get a
         /// 503. One caller gets [at most half](crate::guide::settings#shares) of them. All work of
-        /// `once` counts as one caller.
+        /// `once` counts as one caller. The attempts of the worker do not count.
         max_in_flight: usize = 4096, 1..=usize::MAX;
 
         /// What happens to a request if the store fails before the handler has run. Handlers with

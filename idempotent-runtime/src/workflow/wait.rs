@@ -126,8 +126,8 @@ impl<'a, T, E> Wait<'a, T, E> {
     /// `{"reference":"order 17","status":"pending"}`.
     ///
     /// The response gets the header `X-Idempotent-Unfinished`, and is not stored. A retry gets it
-    /// again until the wait has a result. A retry checks only if a check is due, so call
-    /// [`wake`](crate::IdempotencyRuntime::wake) when the customer returns from the provider's page.
+    /// again until the wait has a result. A retry checks only if a check is due, so let the
+    /// provider's webhook call [`wake`](crate::IdempotencyRuntime::wake).
     ///
     /// The status must be 2xx. With another status the client gets a 500, and the wait goes on.
     pub fn pending_response(mut self, response: impl IntoResponse) -> Self {

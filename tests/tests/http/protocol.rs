@@ -340,3 +340,31 @@ async fn events_and_protocols_that_require_a_key_fail_closed_by_default() {
         assert_eq!(reply.status, status, "{path}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_error_of_ucp_has_a_code_and_a_content() {
+    let api = api(Protocol::ucp());
+    api.order("k", "1").await.assert_fresh(200);
+    let reused = api.order("k", "2").await;
+    api.store.down(Fault::Fail);
+    let outage = api.order("other", "1").await;
+    for (reply, status, code) in [
+        (reused, 409, "idempotency_key_reused"),
+        (outage, 503, "idempotency_store_unavailable"),
+    ] {
+        let body = body(&reply);
+        assert_eq!(reply.status, status);
+        assert_eq!(body["code"], code);
+        assert!(body["content"].is_string());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn acp_does_not_blame_the_request_for_a_failure_of_the_server() {
+    let api = api(Protocol::acp());
+    let failed = send(&api.app, keyed("/charge", "a", "")).await;
+    assert_eq!(body(&failed)["type"], "processing_error");
+    api.store.down(Fault::Fail);
+    let outage = api.order("k", "1").await;
+    assert_eq!(body(&outage)["type"], "service_unavailable");
+}

@@ -336,6 +336,17 @@ async fn a_message_without_a_valid_id_is_rejected() {
     );
 }
 
+/// PostgreSQL rejects a NUL. If that counted as an outage, the message would come back for ever.
+#[tokio::test]
+async fn a_message_without_a_valid_type_is_rejected() {
+    let service = MessageService::sqlite().await;
+    let inbox = service.inbox().await;
+    let mut message = placed("1");
+    message.event_type = "order\0placed".into();
+    let begun = inbox.try_begin(&message).await;
+    assert!(matches!(begun, Err(Failure::Permanent { .. })), "{begun:?}");
+}
+
 /// Rows in different partitions can have the same `ctid`. A purge by `ctid` would delete live rows
 /// too.
 #[tokio::test]

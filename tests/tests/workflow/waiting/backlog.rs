@@ -50,3 +50,21 @@ async fn a_backlog_delays_no_other_workflow_and_a_woken_journal_by_one_call_time
     sleep(call_timeout).await;
     assert_eq!(shop.provider.history("same"), "pay, ship");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_attempts_of_the_worker_take_no_slots_from_requests() {
+    let shop = Shop::on(MemoryStore::new())
+        .with_defaults()
+        .with_settings(|settings| settings.max_in_flight(4))
+        .with_script(async |attempt| charge_and_ship(attempt).await);
+    let replica = shop.worker();
+    for number in 0..40 {
+        let id = format!("renewal-{number}");
+        shop.provider
+            .next(&format!("charge {id}"), Plan::HangBeforeEffect);
+        replica.start(&id).await;
+    }
+    sleep(SECOND).await;
+    assert_eq!(shop.provider.calls("charge"), 40);
+    assert_eq!(replica.pay("a").await, "201");
+}
