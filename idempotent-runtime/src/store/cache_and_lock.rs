@@ -223,16 +223,17 @@ impl<C: Cache> LockedStore<C> {
         key: &str,
         may_change: impl Fn(&Entry) -> bool,
     ) -> Result<(Option<Entry>, Option<Box<dyn LockGuard>>), StoreError> {
+        let mut stored = self.read(key).await?;
         let deadline = clock::now() + LOCK_TIMEOUT;
-        let mut guard = None;
-        loop {
-            let stored = self.read(key).await?;
-            let is_done = guard.is_some() || !stored.as_ref().is_none_or(&may_change);
-            if is_done || clock::now() >= deadline {
+        while stored.as_ref().is_none_or(&may_change) {
+            // The lock is tried at least once, so that a slow cache does not look like a busy lock.
+            let guard = self.acquire(key).await?;
+            stored = self.read(key).await?;
+            if guard.is_some() || clock::now() >= deadline {
                 return Ok((stored, guard));
             }
-            guard = self.acquire(key).await?;
         }
+        Ok((stored, None))
     }
 
     /// Writes an entry, or removes the stored one if `entry` is `None`. Then releases the lock.

@@ -45,10 +45,8 @@ async fn outcome(replica: &Replica, key: &str) -> Outcome {
     replica.spawn_with("/", key, "x").await.unwrap().outcome()
 }
 
-/// On a busy machine, a `LockedStore` may take a slow reply for a busy lock, and cause a 409.
 async fn assert_new_key_is_rejected(replica: &Replica) {
-    let outcome = outcome(replica, "new").await;
-    assert!(matches!(outcome, Fresh(409 | 503)), "{outcome:?}");
+    assert_eq!(outcome(replica, "new").await, Fresh(503));
 }
 
 async fn finish(replica: &Replica, key: &str) {

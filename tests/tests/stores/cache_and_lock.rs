@@ -10,10 +10,16 @@ use idempotent_runtime::{
         unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
 };
-use idempotent_tests::store::{Answer, Commands as _, HOUR, claim, key, record};
+use idempotent_tests::{
+    service::Service,
+    store::{Answer, Commands as _, HOUR, claim, key, record},
+};
 use tokio::time::{sleep, timeout};
 
 use crate::faulty_cache::{FaultyLock, MapCache};
+
+/// Longer than a command waits for a busy lock.
+const SLOW_READ: Duration = Duration::from_millis(80);
 
 /// Two replicas that use the same cache and the same lock.
 struct Replicas {
@@ -122,6 +128,24 @@ async fn no_claim_is_lost_while_the_lock_is_busy() {
         renews(&replicas.one, token).await.unwrap(),
         RenewOutcome::Renewed
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_cache_stores_claims_and_records() {
+    let replicas = Replicas::new();
+    replicas.cache.reads.delay(SLOW_READ);
+    let service = Service::on([replicas.one]);
+    service.replica().send("/", "x").await.assert_fresh(201);
+    service.replica().send("/", "x").await.assert_replayed(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_cache_that_rejects_writes_is_not_healthy() {
+    let replicas = Replicas::new();
+    replicas.cache.reads.delay(SLOW_READ);
+    replicas.cache.writes.fail();
+    let replica = Service::on([replicas.one]).replica();
+    assert!(!replica.runtime.health().await.is_guarded());
 }
 
 #[tokio::test(start_paused = true)]

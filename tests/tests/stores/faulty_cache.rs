@@ -5,7 +5,7 @@ use std::{
     future::pending,
     sync::{
         Arc,
-        atomic::{AtomicU8, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -17,41 +17,64 @@ use idempotent_runtime::{
     store::{Cache, StoreError},
 };
 use parking_lot::Mutex;
-use tokio::{task, time::Instant};
+use tokio::{
+    task,
+    time::{Instant, sleep},
+};
+
+#[derive(Clone, Copy)]
+enum Fault {
+    Error,
+    Hang,
+    Delay(Duration),
+}
 
 /// The calls of one method. Clones share everything.
 #[derive(Clone, Default)]
-pub(crate) struct Calls(Arc<(AtomicU8, AtomicUsize)>);
+pub(crate) struct Calls {
+    fault: Arc<Mutex<Option<Fault>>>,
+    count: Arc<AtomicUsize>,
+}
 
 impl Calls {
     /// Later calls work.
     pub(crate) fn work(&self) {
-        self.0.0.store(0, Ordering::SeqCst);
+        *self.fault.lock() = None;
     }
 
     /// Later calls return an error.
     pub(crate) fn fail(&self) {
-        self.0.0.store(1, Ordering::SeqCst);
+        *self.fault.lock() = Some(Fault::Error);
     }
 
     /// Later calls never end.
     pub(crate) fn hang(&self) {
-        self.0.0.store(2, Ordering::SeqCst);
+        *self.fault.lock() = Some(Fault::Hang);
+    }
+
+    /// Later calls work after this delay.
+    pub(crate) fn delay(&self, delay: Duration) {
+        *self.fault.lock() = Some(Fault::Delay(delay));
     }
 
     /// How many calls there were.
     pub(crate) fn count(&self) -> usize {
-        self.0.1.load(Ordering::SeqCst)
+        self.count.load(Ordering::SeqCst)
     }
 
     async fn call(&self) -> Result<(), StoreError> {
-        self.0.1.fetch_add(1, Ordering::SeqCst);
+        self.count.fetch_add(1, Ordering::SeqCst);
         // A call over a network takes a moment.
         task::yield_now().await;
-        match self.0.0.load(Ordering::SeqCst) {
-            0 => Ok(()),
-            1 => Err(StoreError::unavailable("the test makes this call fail")),
-            _ => pending().await,
+        let fault = *self.fault.lock();
+        match fault {
+            None => Ok(()),
+            Some(Fault::Error) => Err(StoreError::unavailable("the test makes this call fail")),
+            Some(Fault::Hang) => pending().await,
+            Some(Fault::Delay(delay)) => {
+                sleep(delay).await;
+                Ok(())
+            }
         }
     }
 }
