@@ -103,7 +103,7 @@ impl<DB: SqlDatabase> Database<DB> {
             };
             let (mut connection, _turn) = self.pool.writer(wait).await?;
             let written = within(TIMEOUT, send(&mut connection, &statement, values)).await;
-            connection.finish(written)
+            connection.finish_after_rollback(written).await
         };
         retry_on_conflict(write, is_conflict).await
     }

@@ -128,21 +128,34 @@ async fn only_expired_rows_are_removed_from_sqlite() {
     only_expired_rows_go([stores::sqlite(&file).await, stores::sqlite(&file).await]).await;
 }
 
-/// 400 expired rows need 800 ms, and each statement may take 300 ms.
+/// Inserts 400 expired rows. A statement that deletes more than 150 rows fails with the error of
+/// `statement_timeout`. Its rows stay locked for a moment after this error, as on a busy server,
+/// because its rollback must close many cursors.
 async fn with_slow_deletes(database: &PostgresDatabase, table: &str, insert: &str) -> PgPool {
-    let admin = database.pool(1);
-    migrate(&admin).await;
+    let pool = database.pool(2);
+    migrate(&pool).await;
     let slow = format!(
         "INSERT INTO {table} {insert} FROM generate_series(1, 400) AS n;
-        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql
-            AS 'BEGIN PERFORM pg_sleep(0.002); RETURN OLD; END';
-        CREATE TRIGGER slow BEFORE DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION slow();
-        DO $$ BEGIN EXECUTE format(
-            'ALTER DATABASE %I SET statement_timeout = 300', current_database());
-        END $$"
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$
+        DECLARE
+            unused refcursor;
+        BEGIN
+            IF (SELECT count(*) FROM deleted) <= 150 THEN
+                RETURN NULL;
+            END IF;
+            FOR n IN 1..5000 LOOP
+                unused := NULL;
+                OPEN unused FOR SELECT 1;
+            END LOOP;
+            RAISE query_canceled;
+        END $$;
+        CREATE TRIGGER slow AFTER DELETE ON {table} REFERENCING OLD TABLE AS deleted
+            EXECUTE FUNCTION slow()"
     );
-    run(&admin, slow).await;
-    database.pool(2)
+    run(&pool, slow).await;
+    // With a second open connection, the next statement could begin during the rollback.
+    drop(tokio::try_join!(pool.acquire(), pool.acquire()).unwrap());
+    pool
 }
 
 #[tokio::test]

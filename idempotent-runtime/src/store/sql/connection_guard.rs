@@ -6,10 +6,13 @@ use std::{
 };
 
 use scopeguard::{ScopeGuard, guard};
-use sqlx::{Database, pool::PoolConnection};
+use sqlx::{Connection as _, Database, pool::PoolConnection};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::errors::{SqlErrorKind, source};
+use super::{
+    errors::{SqlErrorKind, is_timeout, source},
+    timeout::{TIMEOUT, within},
+};
 
 /// A connection, and the permit to use it if it needs one.
 pub(super) type Acquired<DB> = (PoolConnection<DB>, Option<OwnedSemaphorePermit>);
@@ -32,6 +35,20 @@ impl<DB: Database> ConnectionGuard<DB> {
             Some(_) => drop(self),
         }
         reply
+    }
+
+    /// Like [`finish`](Self::finish), but waits for the rollback after a statement timeout.
+    ///
+    /// PostgreSQL sends the error before it unlocks the rows of the statement. A retry with
+    /// `SKIP LOCKED` on another connection could skip these rows, and report that none are left.
+    pub(crate) async fn finish_after_rollback<T>(
+        mut self,
+        reply: sqlx::Result<T>,
+    ) -> sqlx::Result<T> {
+        if matches!(&reply, Err(error @ sqlx::Error::Database(_)) if is_timeout(error)) {
+            within(TIMEOUT, self.ping()).await?;
+        }
+        self.finish(reply)
     }
 
     /// Gives back a connection whose commands have all been answered.

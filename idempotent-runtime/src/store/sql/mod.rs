@@ -48,10 +48,10 @@ mod postgres;
 mod sqlite;
 mod database_url;
 mod executor;
-mod timeout;
 pub(crate) mod sqlx_internals;
 mod driver;
 mod connection_guard;
+mod timeout;
 mod values;
 mod errors;
 
@@ -332,7 +332,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 .replace("$2", &min.as_secs_f64().to_string())
                 .replace("$3", &max.as_secs_f64().to_string());
             let purged = DB::run(&mut connection, self.table.statement(&purge)).await;
-            connection.finish(purged)
+            connection.finish_after_rollback(purged).await
         };
         let purged =
             retry_while_none(|| async { Ok(unless_conflict(self.purge_limit.run(purge).await)?) });
