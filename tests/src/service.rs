@@ -16,6 +16,7 @@ use idempotent_runtime::{
 };
 use parking_lot::Mutex;
 use tokio::{
+    sync::Notify,
     task::JoinHandle,
     time::{Instant, sleep},
 };
@@ -70,6 +71,7 @@ pub struct Replica {
 pub struct Run {
     delay: Duration,
     awaited_runs: usize,
+    waits_at_gate: bool,
     status: u16,
     panics: bool,
 }
@@ -86,6 +88,7 @@ impl Run {
         Self {
             delay: Duration::ZERO,
             awaited_runs: 0,
+            waits_at_gate: false,
             status: 201,
             panics: false,
         }
@@ -100,6 +103,12 @@ impl Run {
     /// The handler ends only after this many runs have begun, on all replicas together.
     pub fn until_runs(mut self, runs: usize) -> Self {
         self.awaited_runs = runs;
+        self
+    }
+
+    /// The handler ends only after the test has called [`Replica::open_gate`].
+    pub fn waits_at_gate(mut self) -> Self {
+        self.waits_at_gate = true;
         self
     }
 
@@ -121,6 +130,7 @@ struct Work {
     service: Service,
     plans: Arc<Mutex<VecDeque<Run>>>,
     other_runs: Arc<Mutex<Run>>,
+    gate: Arc<Notify>,
     leases_lost: Arc<Mutex<Vec<bool>>>,
     guarded: Arc<Mutex<Vec<bool>>>,
 }
@@ -134,6 +144,9 @@ impl Work {
         let plan = plan.unwrap_or_else(|| *self.other_runs.lock());
         sleep(plan.delay).await;
         until(|| self.service.runs.count() >= plan.awaited_runs).await;
+        if plan.waits_at_gate {
+            self.gate.notified().await;
+        }
         assert!(!plan.panics, "the test has planned this panic");
         let status = StatusCode::from_u16(plan.status).expect("a status has three digits");
         if status.is_success() {
@@ -250,6 +263,7 @@ impl Service {
             service: self.clone(),
             plans: Arc::default(),
             other_runs: Arc::default(),
+            gate: Arc::default(),
             leases_lost: Arc::default(),
             guarded: Arc::default(),
         };
@@ -280,6 +294,11 @@ impl Replica {
     pub fn other_runs(self, run: Run) -> Self {
         *self.work.other_runs.lock() = run;
         self
+    }
+
+    /// Lets one run pass that [waits at the gate](Run::waits_at_gate), now or later.
+    pub fn open_gate(&self) {
+        self.work.gate.notify_one();
     }
 
     /// For each run that has ended, whether its lease was lost.

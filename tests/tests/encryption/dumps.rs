@@ -99,6 +99,7 @@ impl Writer {
 
         let result = self.replica.once("secret-once").await.unwrap();
         assert_eq!(self.replica.once("secret-once").await, Ok(result));
+        self.replica.drain().await;
         let id = OperatorHandle::id_of_once("secret-once");
         self.remember(id, "secret-once", &["result"]).await;
 

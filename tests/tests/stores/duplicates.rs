@@ -132,8 +132,9 @@ pub(crate) async fn another_body_is_rejected(service: Service) {
 }
 
 pub(crate) async fn another_body_is_rejected_while_the_first_request_is_running(service: Service) {
+    let service = service.with_long_lease();
     let replicas = [
-        service.replica().next_run(Run::new().delay_ms(1000)),
+        service.replica().next_run(Run::new().waits_at_gate()),
         service.replica(),
     ];
     let first = replicas[0].spawn("/", "tea");
@@ -144,10 +145,7 @@ pub(crate) async fn another_body_is_rejected_while_the_first_request_is_running(
             "urn:idempotency:key-reused"
         );
     }
-    assert!(
-        !first.is_finished(),
-        "the rejection did not wait for the first request"
-    );
+    replicas[0].open_gate();
     first.await.unwrap().assert_fresh(201);
     replicas[1].send("/", "tea").await.assert_replayed(201);
     assert_eq!(service.runs.count(), 1);
@@ -156,6 +154,7 @@ pub(crate) async fn another_body_is_rejected_while_the_first_request_is_running(
 pub(crate) async fn duplicates_whose_clients_leave_do_not_disturb_the_first_request(
     service: Service,
 ) {
+    let service = service.with_long_lease();
     let replicas = [
         service.replica().next_run(Run::new().delay_ms(500)),
         service.replica(),

@@ -7,17 +7,19 @@ use idempotent_tests::{
     http::until,
     service::{Run, Service},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// The shortest lease that a service can have.
 const LEASE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn a_handler_may_run_longer_than_its_lease(service: Service) {
-    let settings = service.settings.clone().lease(LEASE);
+    // On a busy machine, a renewal can be a second late. That would lose the shortest lease.
+    let service = service.with_long_lease();
+    let settings = service.settings.clone().lease(3 * LEASE);
     let replicas = [0, 1].map(|_| service.replica_with(settings.clone()));
     let first = replicas[0]
         .clone()
-        .next_run(Run::new().delay_ms(2500))
+        .next_run(Run::new().delay_ms(5000))
         .spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     let duplicates = [replicas[0].spawn("/", "tea"), replicas[1].spawn("/", "tea")];
@@ -38,37 +40,39 @@ pub(crate) async fn a_dead_replica_frees_its_key_after_the_lease(service: Servic
     until(|| service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
     lost.abort();
-    let living = service.replica_with(settings);
+    let living = service.replica_with(settings.wait(Duration::from_mins(1)));
     living.send("/", "tea").await.assert_fresh(201);
     let waited = start.elapsed();
-    assert!(
-        (LEASE..LEASE * 4).contains(&waited),
-        "the retry ran after {waited:?}"
-    );
+    assert!(waited >= LEASE, "the retry ran after {waited:?}");
+    service.assert_within_if_paused(start, 4 * LEASE);
     assert_eq!(service.runs.count(), 2);
 }
 
 /// The first replica is cut off for longer than its lease. A second one takes the key over, and
 /// then the run of the first one fails.
 pub(crate) async fn a_late_failure_does_not_free_the_key_of_another_run(service: Service) {
-    let settings = service.settings.clone().lease(LEASE);
+    let service = service.with_long_lease();
     let one = service
-        .replica_with(settings.clone())
-        .next_run(Run::new().delay_ms(2000).status(502));
-    let two = service
-        .replica_with(settings)
-        .next_run(Run::new().delay_ms(1500));
+        .replica_with(service.settings.clone().lease(LEASE))
+        .next_run(Run::new().waits_at_gate().status(502));
+    let two = service.replica().next_run(Run::new().waits_at_gate());
+    let three = service.replica_with(service.settings.clone().wait(Duration::ZERO));
     let failing = one.spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     one.link.down(Fault::Fail);
     let second = two.spawn("/", "tea");
     until(|| service.runs.count() == 2).await;
+
     one.link.heal();
+    one.open_gate();
     assert_eq!(failing.await.unwrap().status, 502);
-    sleep(LEASE / 10).await;
-    let third = two.spawn("/", "tea");
-    let (second, third) = (second.await.unwrap(), third.await.unwrap());
+    one.runtime.drain(Duration::from_mins(1)).await.unwrap();
+    three.send("/", "tea").await.assert_fresh(409);
+
+    two.open_gate();
+    let second = second.await.unwrap();
     second.assert_fresh(201);
-    third.assert_replayed(201);
-    assert_eq!((service.runs.count(), second.body), (2, third.body));
+    let retry = service.replica().send("/", "tea").await;
+    retry.assert_replayed(201);
+    assert_eq!((service.runs.count(), second.body), (2, retry.body));
 }

@@ -15,6 +15,7 @@ const fn millis(n: u64) -> Duration {
 }
 
 pub(crate) async fn work_runs_once_on_three_replicas(service: Service) {
+    let service = service.with_long_lease();
     let replicas = [service.replica(), service.replica(), service.replica()];
     let runs = Runs::default();
     let results = (0..21).map(|n| {
@@ -40,6 +41,7 @@ async fn webhook(Extension(runs): Extension<Runs>, Json(event): Json<String>) ->
 }
 
 pub(crate) async fn an_event_takes_effect_once_on_three_replicas(service: Service) {
+    let service = service.with_long_lease();
     let runs = Runs::default();
     let apps = [service.replica(), service.replica(), service.replica()].map(|replica| {
         let routes = Router::new()

@@ -129,6 +129,8 @@ pub(crate) async fn a_request_that_had_no_effect_can_run_again(service: Service)
     let (one, runs) = (replica(&service), Runs::default());
     let pay = async || send(&app(&one, &runs), keyed("/payments/7", "k", "")).await;
     pay().await.assert_fresh(504);
+    // The response does not wait for a slow write of the record.
+    one.runtime.drain(Duration::from_mins(1)).await.unwrap();
     decide(&one, ROUTE, Decision::NoEffect).await;
     assert_eq!(pay().await.text(), "run 2");
 }

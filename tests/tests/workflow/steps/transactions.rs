@@ -1,5 +1,7 @@
 //! `steps.transaction` commits the rows of the application together with the result of the step.
 
+use std::time::Duration;
+
 use axum::{Extension, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
@@ -131,6 +133,8 @@ async fn a_first_transaction_that_fails_frees_the_key<DB: Backend>(database: Dat
     let failing = shop
         .replica_with(async |mut attempt| record::<DB>(&mut attempt, "ordered", End::Error).await);
     assert_eq!(failing.pay("a").await, "502 workflow-failed");
+    // The response does not wait for a slow release of the key.
+    failing.runtime.drain(Duration::from_mins(1)).await.unwrap();
     assert_eq!(failing.journals().await, []);
     assert_eq!(replica::<DB>(&shop).pay_with("a", 9).await, "201");
     assert_eq!(database.events().await, "ordered, paid");
