@@ -15,11 +15,9 @@ use super::{Engine, detached::Detached};
 use crate::{
     error::StoreError,
     key::{Fingerprint, StorageKey},
+    random,
     record::Token,
-    store::{
-        Claim,
-        claim_rules::{self, ClaimOutcome},
-    },
+    store::{Claim, Entry, Put, claim_rules},
 };
 
 /// The health check claims a test key with this lease, and releases the claim at once.
@@ -103,27 +101,37 @@ impl Engine {
         let engine = Arc::clone(self);
         // If this caller leaves, the next one waits for the same check.
         Detached::new(async move {
-            *is_up = engine.try_claim().await.is_ok();
+            *is_up = engine.check_claims().await.is_ok();
             engine.health_check.ended.fetch_add(1, Ordering::Relaxed);
             *is_up
         })
         .await
     }
 
-    /// Claims a test key that no request uses, and releases it. A read would not show whether the
-    /// store accepts writes.
-    async fn try_claim(&self) -> Result<(), StoreError> {
-        let key = StorageKey::from_bytes([0; 32]);
+    /// Claims a test key that no request uses. A read would not show whether the store accepts
+    /// writes.
+    async fn check_claims(&self) -> Result<(), StoreError> {
+        // With a fixed key, each check reaches the same node of a cluster.
+        let shared_key = StorageKey::from_bytes([0; 32]);
+        // The claim of another replica shows that the store accepts claims, but its lock does not.
+        if let Put::Locked = self.claim_and_release(&shared_key).await? {
+            let own_key = StorageKey::from_bytes(random::bytes());
+            self.claim_and_release(&own_key).await?;
+        }
+        Ok(())
+    }
+
+    async fn claim_and_release(&self, key: &StorageKey) -> Result<Put, StoreError> {
         let token = Token::unique();
-        let claim = Claim {
+        let claim = Entry::Claim(Claim {
             token,
             fingerprint: Fingerprint::from_parts(0, [0; 32]),
             lease: TEST_LEASE,
-        };
-        // If another replica has the test claim now, the store accepts claims too.
-        if claim_rules::claim(self.store(), &key, claim).await? == ClaimOutcome::Claimed {
-            claim_rules::release(self.store(), &key, token).await?;
+        });
+        let put = self.store().put(key, claim, TEST_LEASE).await?;
+        if let Put::Written { .. } = put {
+            claim_rules::release(self.store(), key, token).await?;
         }
-        Ok(())
+        Ok(put)
     }
 }

@@ -144,8 +144,11 @@ async fn a_slow_cache_that_rejects_writes_is_not_healthy() {
     let replicas = Replicas::new();
     replicas.cache.reads.delay(SLOW_READ);
     replicas.cache.writes.fail();
-    let replica = Service::on([replicas.one]).replica();
-    assert!(!replica.runtime.health().await.is_guarded());
+    let [one, two] = [replicas.one, replicas.two].map(|store| Service::on([store]).replica());
+    // Both checks need the lock of the same key, and only the first gets it.
+    let (first, second) = tokio::join!(one.runtime.health(), two.runtime.health());
+    assert!(!first.is_guarded());
+    assert!(!second.is_guarded());
 }
 
 #[tokio::test(start_paused = true)]
