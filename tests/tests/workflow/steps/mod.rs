@@ -170,6 +170,7 @@ stores! {
         write_ahead::no_call_begins_without_a_confirmed_write,
         write_ahead::a_second_try_also_needs_a_confirmed_write,
         write_ahead::no_call_begins_if_its_write_took_the_whole_call_timeout,
+        write_ahead::the_lease_is_renewed_while_the_first_write_is_not_confirmed,
         write_ahead::the_workflow_never_sees_a_result_that_was_not_stored,
         write_ahead::a_write_that_arrives_late_changes_nothing,
         ownership::a_former_owner_starts_no_step_after_a_decision,

@@ -8,6 +8,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     provider::{KEYS, Plan},
+    service::LEASE,
     shop::Shop,
 };
 use tokio::time::{Instant, advance, sleep};
@@ -42,6 +43,20 @@ pub(crate) async fn no_call_begins_if_its_write_took_the_whole_call_timeout(shop
     );
     assert_eq!(replica.pay("a").await, "503 store-unavailable");
     assert_eq!(shop.provider.calls("charge"), 0);
+}
+
+pub(crate) async fn the_lease_is_renewed_while_the_first_write_is_not_confirmed(shop: Shop) {
+    let shop =
+        shop.with_settings(|settings| settings.store_timeout(4 * LEASE).wait(Duration::ZERO));
+    let replica = shop.replica();
+    replica
+        .link
+        .next(Operation::Journal, Fault::DelayReply(3 * LEASE));
+    let payment = tokio::spawn(replica.pay("a"));
+    sleep(2 * LEASE).await;
+    assert_eq!(shop.replica().pay("a").await, "409 in-flight");
+    assert_eq!(payment.await.unwrap(), "201");
+    assert_eq!(shop.provider.calls("charge"), 1);
 }
 
 pub(crate) async fn a_call_is_not_polled_after_its_timeout(shop: Shop) {
