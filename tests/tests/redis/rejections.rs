@@ -77,6 +77,7 @@ async fn no_handler_runs(
         let settings = Settings::default().wait(Duration::from_millis(50));
         let replica = Service::on([store]).replica_with(settings);
         for _ in 0..2 {
+            // The new key can get a 409, because two `LockedStore`s compete for its lock.
             let keys = ["finished", "running", "new"];
             let outcomes = join_all(keys.map(|key| outcome(&replica, key))).await;
             assert!(

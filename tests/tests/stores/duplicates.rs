@@ -139,12 +139,14 @@ pub(crate) async fn another_body_is_rejected_while_the_first_request_is_running(
     ];
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
+    let start = Instant::now();
     for replica in &replicas {
         assert_eq!(
             replica.send("/", "coffee").await.problem(),
             "urn:idempotency:key-reused"
         );
     }
+    service.assert_within_if_paused(start, SECOND);
     replicas[0].open_gate();
     first.await.unwrap().assert_fresh(201);
     replicas[1].send("/", "tea").await.assert_replayed(201);

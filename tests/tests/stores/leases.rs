@@ -14,12 +14,15 @@ const LEASE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn a_handler_may_run_longer_than_its_lease(service: Service) {
     // On a busy machine, a renewal can be a second late. That would lose the shortest lease.
-    let service = service.with_long_lease();
-    let settings = service.settings.clone().lease(3 * LEASE);
+    let settings = service
+        .settings
+        .clone()
+        .lease(3 * LEASE)
+        .wait(Duration::from_mins(1));
     let replicas = [0, 1].map(|_| service.replica_with(settings.clone()));
     let first = replicas[0]
         .clone()
-        .next_run(Run::new().delay_ms(5000))
+        .next_run(Run::new().delay_ms(7500))
         .spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     let duplicates = [replicas[0].spawn("/", "tea"), replicas[1].spawn("/", "tea")];
@@ -40,7 +43,7 @@ pub(crate) async fn a_dead_replica_frees_its_key_after_the_lease(service: Servic
     until(|| service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
     lost.abort();
-    let living = service.replica_with(settings.wait(Duration::from_mins(1)));
+    let living = service.replica_with(settings.wait(15 * LEASE));
     living.send("/", "tea").await.assert_fresh(201);
     let waited = start.elapsed();
     assert!(waited >= LEASE, "the retry ran after {waited:?}");
