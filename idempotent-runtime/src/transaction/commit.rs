@@ -51,6 +51,10 @@ const COMMIT: Statement = Statement {
     sqlite: "RELEASE idempotent; COMMIT",
 };
 
+/// Returns 1 unless the connection is read-only. After a failover, an old connection may lead to a
+/// replica. It must not return to the pool, or each later transaction would fail too.
+const IS_WRITABLE: &str = "SELECT (current_setting('transaction_read_only') = 'off')::int::bigint";
+
 const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still \
     has the `Tx`: drop the `Tx` before the handler returns";
 const NEW_ROLE: &str = "The transaction was rolled back. If it has switched to a role that the \
@@ -359,8 +363,8 @@ async fn roll_back<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
             DB::TransactionManager::rollback(&mut transaction).await?;
         }
         // If the handler has not finished a `COPY`, the server sends one reply too many. Then each
-        // later command would get the reply to the command before it. This query detects that.
-        DB::number(&mut transaction, &"SELECT 1::bigint".into_sql_str(), &[]).await
+        // later command would get the reply to the command before it. This query detects that too.
+        DB::number(&mut transaction, &IS_WRITABLE.into_sql_str(), &[]).await
     };
     if let Ok(1) = within(TIMEOUT, rolled_back).await {
         drop(ScopeGuard::into_inner(transaction));

@@ -237,9 +237,10 @@ fn report_success_without_commit(request: &Request) {
         handler = request.policy.handler,
         "the outcome of a request is unknown, because its handler has succeeded after \
          `prepare_record` and no record was committed. Either the handler did not execute the \
-         statement, or its transaction was rolled back. The request gets a 500, and its retries get \
-         a 409 for a week and then run again: fix the handler, look for its writes, and call \
-         `operator().decide` with this key as the id (feature `operator`)"
+         statement, or its transaction was rolled back, or a failover of the database has lost the \
+         commit. The request gets a 500, and its retries get a 409 for a week and then run again: \
+         look for its writes, and call `operator().decide` with this key as the id (feature \
+         `operator`). If there was no failover, check the handler"
     );
 }
 

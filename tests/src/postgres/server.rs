@@ -80,7 +80,20 @@ impl PostgresServer {
     /// As [`start`](Self::start).
     #[must_use]
     pub fn with_tls(certificate: &str, key: &str) -> Self {
-        let rules = "hostssl all all 127.0.0.1/32 trust\n";
+        Self::with_rules(certificate, key, "hostssl all all 127.0.0.1/32 trust\n")
+    }
+
+    /// Like [`with_tls`](Self::with_tls), but the server also accepts connections without TLS.
+    ///
+    /// # Panics
+    ///
+    /// As [`start`](Self::start).
+    #[must_use]
+    pub fn with_optional_tls(certificate: &str, key: &str) -> Self {
+        Self::with_rules(certificate, key, "host all all 127.0.0.1/32 trust\n")
+    }
+
+    fn with_rules(certificate: &str, key: &str, rules: &str) -> Self {
         let files = [
             ("server.crt", certificate),
             ("server.key", key),

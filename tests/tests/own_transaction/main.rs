@@ -17,5 +17,6 @@ mod misuse;
 mod assert_atomic;
 mod guide;
 mod tokio_postgres;
+mod without_tls;
 mod crashes;
 mod shop;

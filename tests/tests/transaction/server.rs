@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use axum::{Extension, Router, body::Body, extract::Request, http::StatusCode, routing::post};
+use idempotent_runtime::{Tx, idempotent};
 use idempotent_tests::{
-    http::{send, until},
+    http::{keyed, send, until},
     postgres::{PARTITIONS, PostgresDatabase, PostgresServer},
 };
+use sqlx::Postgres;
 
 use crate::order_service::{Database, OrderService, order, until_final};
 
@@ -110,4 +113,32 @@ async fn after_a_crash_the_server_has_all_of_a_request_or_nothing() {
         (service.rows("tea").await, service.rows("milk").await),
         (1, 1)
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_only_connections_are_replaced_with_and_without_a_key() {
+    #[idempotent(transaction)]
+    async fn create(mut tx: Tx<Postgres>) -> StatusCode {
+        let insert = sqlx::query("INSERT INTO orders (item) VALUES ('tea')");
+        match insert.execute(&mut *tx).await {
+            Ok(_) => StatusCode::CREATED,
+            Err(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+    let service = OrderService::on(PostgresDatabase::new().await, 1).await;
+    let Database::Postgres(pool) = &service.database else {
+        panic!("the service is on SQLite")
+    };
+    let app = Router::new()
+        .route("/", post(create))
+        .layer(Extension(service.runtime.clone()));
+    let with_key: fn() -> Request = || keyed("/", "k", "");
+    let without_key = || Request::post("/").body(Body::empty()).unwrap();
+    for request in [with_key, without_key] {
+        // After a failover, the old connection leads to a replica, and a new one to the primary.
+        let demote = sqlx::raw_sql("SET default_transaction_read_only = on");
+        demote.execute(pool).await.unwrap();
+        assert!(send(&app, request()).await.status.is_server_error());
+        send(&app, request()).await.assert_fresh(201);
+    }
 }

@@ -1,7 +1,7 @@
-//! The two things for which `sqlx` has no documented API. Even a patch version of `sqlx-core` may
+//! The things for which `sqlx` has no documented API. Even a patch version of `sqlx-core` may
 //! change them, so the weekly job tests transactions with the newest one.
 //!
-//! Both follow from [`Tx::transaction`](crate::Tx::transaction). Applications pass this
+//! `depth` and `close` follow from [`Tx::transaction`](crate::Tx::transaction). Applications pass this
 //! `Transaction` to their own functions, so it must own its connection, and `sqlx` then hides the
 //! connection's place in the pool and its savepoints.
 
@@ -13,6 +13,11 @@ pub(crate) use sqlx_core::transaction::TransactionManager;
 use tokio::runtime::{Builder, Handle};
 
 use super::driver::{Dialect, Driver};
+
+/// True if `sqlx` was built with TLS, by a feature of this crate or of the application.
+pub(super) fn has_tls() -> bool {
+    sqlx_core::net::tls::available()
+}
 
 /// The number of open savepoints, plus one for the transaction itself.
 pub(crate) fn depth<DB: Database>(connection: &DB::Connection) -> usize {

@@ -3,12 +3,13 @@
 -- otherwise it has a lock on a table that it has read.
 --
 -- The tables that the statement itself locks do not count: the catalog, and the table of the store
--- with its partitions, which are recognized by a column. The cast of the message raises the error.
+-- with its partitions, which are recognized by a column. Neither do predicate locks, which can outlast
+-- their `SERIALIZABLE` transaction. The cast of the message raises the error.
 SELECT CASE
     WHEN pg_current_xact_id_if_assigned() IS NOT NULL THEN 'true'
     WHEN EXISTS (
         SELECT FROM pg_locks
-        WHERE pid = pg_backend_pid() AND (
+        WHERE pid = pg_backend_pid() AND mode <> 'SIReadLock' AND (
             SELECT relkind IN ('r', 'p') AND relnamespace <> 'pg_catalog'::regnamespace
                 AND NOT EXISTS (
                     SELECT FROM pg_attribute WHERE attrelid = relation AND attname = 'replaced_token')

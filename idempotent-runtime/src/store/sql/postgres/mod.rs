@@ -10,15 +10,17 @@ use std::time::Duration;
 
 use sqlx::{
     PgConnection, PgPool, Postgres,
-    postgres::{PgQueryResult, PgRow},
+    postgres::{PgConnectOptions, PgQueryResult, PgRow, PgSslMode},
 };
+use tokio::time::timeout;
 use url::Url;
 
-use self::{routing::PostgresPool, supervision::log_in};
+use self::{probe::offers_tls, routing::PostgresPool, supervision::log_in};
 use super::{
     database_url,
     driver::{Dialect, Driver},
     executor::SqlDatabase,
+    sqlx_internals,
     timeout::TIMEOUT,
     values::Columns,
 };
@@ -42,11 +44,12 @@ impl Driver for Postgres {
             .ok_or_else(|| database_url::malformed(EXAMPLE))?;
         // sqlx uses the provider of its feature. Only for `verify-ca` it asks for that of the process.
         #[cfg(feature = "_postgres-rustls")]
-        if let sqlx::postgres::PgSslMode::VerifyCa = options.get_ssl_mode() {
+        if let PgSslMode::VerifyCa = options.get_ssl_mode() {
             crate::tls::require_provider("PostgreSQL with `verify-ca`")?;
         }
         let advice = "Check the URL, and that the server is running";
         let pool = database_url::pool_options::<Self>(log_in(&options), advice).await?;
+        warn_of_plaintext(&options).await;
         Ok(pool.connect_lazy_with(options))
     }
 
@@ -56,6 +59,21 @@ impl Driver for Postgres {
 
     fn rows_affected(result: &PgQueryResult) -> u64 {
         result.rows_affected()
+    }
+}
+
+/// With `sslmode=prefer`, which is the default, `sqlx` connects without TLS if it was built without it.
+/// The service may use another driver, which encrypts its connections to the same URL.
+async fn warn_of_plaintext(options: &PgConnectOptions) {
+    if matches!(options.get_ssl_mode(), PgSslMode::Prefer)
+        && !sqlx_internals::has_tls()
+        && let Ok(Ok(true)) = timeout(TIMEOUT, offers_tls(options)).await
+    {
+        tracing::warn!(
+            "the connections of the idempotency store are not encrypted, although PostgreSQL offers \
+             TLS: turn on the feature `postgres-rustls-aws-lc-rs` or `postgres-rustls-ring` of \
+             `idempotent-runtime`, or add `sslmode=disable` to the URL"
+        );
     }
 }
 

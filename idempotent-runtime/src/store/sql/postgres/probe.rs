@@ -2,7 +2,7 @@
 
 use std::{io, pin::pin};
 
-use sqlx::{Connection as _, PgPool};
+use sqlx::{Connection as _, PgPool, postgres::PgConnectOptions};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -25,7 +25,7 @@ pub(super) async fn probe(pool: &PgPool) -> sqlx::Result<()> {
         let mut pinged = pin!(ping_any_connection(pool));
         select! {
             () = &mut pinged => return,
-            Ok(()) = begin_handshake(tcp_address(&options)) => mark_reachable(),
+            Ok(_) = offers_tls(&options) => mark_reachable(),
         }
         pinged.await;
     };
@@ -65,10 +65,11 @@ async fn ping_any_connection(pool: &PgPool) {
 /// Asks PostgreSQL whether it supports TLS, and waits for the reply. This is the first round trip
 /// of a login, which `sqlx` does not report. An open socket would prove nothing, because the kernel
 /// also accepts connections for a frozen server.
-async fn begin_handshake(address: Option<(&str, u16)>) -> io::Result<()> {
+pub(super) async fn offers_tls(options: &PgConnectOptions) -> io::Result<bool> {
     /// <https://www.postgresql.org/docs/current/protocol-message-formats.html>
     const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
-    let mut socket = TcpStream::connect(address.ok_or(io::ErrorKind::Unsupported)?).await?;
+    let address = tcp_address(options).ok_or(io::ErrorKind::Unsupported)?;
+    let mut socket = TcpStream::connect(address).await?;
     socket.write_all(&SSL_REQUEST).await?;
-    socket.read_u8().await.map(drop)
+    Ok(socket.read_u8().await? == b'S')
 }
