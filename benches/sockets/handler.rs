@@ -65,7 +65,7 @@ pub(crate) async fn in_own_transaction(
     record
 }
 
-#[idempotent(workflow, subject = "customer")]
+#[idempotent(workflow, subject = String::from("customer"))]
 pub(crate) async fn pay(Json(order): Json<CreateOrder>) -> Payment {
     Payment { item: order.item }
 }

@@ -115,7 +115,7 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
 
 /// If a handler returns `impl IntoResponse`, also inside a `Result` or a tuple, its signature does
 /// not show the type of the response. So this adds a check after its body. The check
-/// compiles only if the response can be stored.
+/// compiles only if the response can be stored, and hides no error that looks like a success.
 pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStream {
     let Handler {
         options,
@@ -130,11 +130,19 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
     let body = function.block(quote!(const _: () = (); #body));
     let response = format_ident!("__idempotent_response");
     let at = Span::mixed_site().located_at(returned.span());
-    let check = quote_spanned! {at=>
+    let mut check = quote_spanned! {at=>
         __idempotent_bounds::require_replayable(
             (&&&&&__idempotent_bounds::probe_of(&#response())).__idempotent_response(),
         );
     };
+    // If the signature shows a `Result`, the runtime recognizes its errors.
+    if types::is_impl(returned) {
+        check.extend(quote_spanned! {at=>
+            __idempotent_bounds::require_no_hidden_error(
+                (&&__idempotent_bounds::probe_of(&#response())).__idempotent_hidden_error(),
+            );
+        });
+    }
     let import = import(&options.runtime);
     // Only the first arm runs. The next two give `response` the type of the body's last expression
     // and of its `return`s. An `async` block around the body would show that type too, but would
@@ -172,8 +180,8 @@ fn check(ty: &Type, method: &str, require: &str, place: Span) -> TokenStream {
 fn import(runtime: &Path) -> TokenStream {
     quote! {
         use #runtime::__private::handler_bounds::{
-            self as __idempotent_bounds, CheckBody as _, CheckRedirect as _, CheckResponse as _,
-            CheckSteps as _, CheckTx as _, CheckWorkflow as _,
+            self as __idempotent_bounds, CheckBody as _, CheckHiddenError as _, CheckRedirect as _,
+            CheckResponse as _, CheckSteps as _, CheckTx as _, CheckWorkflow as _,
         };
     }
 }

@@ -11,21 +11,22 @@
 //!     async fn create_order(State(db): State<Db>, Json(req): Json<NewOrder>) -> Json<Order> { .. }
 //!     let _ = || { /* checks of the types, never called */ };
 //!     HandlerFuture::new(const { &Options { .. } }, req, |req, is_keyed| {
-//!         (values, create_order(db, req))
+//!         HandlerCall { values, future: Box::pin(create_order(db, req)), .. }
 //!     })
 //! }
 //! ```
 //!
 //! With the option `workflow`, `WorkflowFuture` takes the place of `HandlerFuture`.
 //!
-//! With a transaction, the last line is different. Axum extracts the arguments before the
+//! With a transaction, the closure is different. Axum extracts the arguments before the
 //! transaction begins, so the outer function takes a `PendingTx`. The inner function is called in a
 //! future that runs after the `BEGIN`.
 //!
 //! ```text
-//!     HandlerFuture::transactional(const { &Options { .. } }, req, |req, is_keyed| {
-//!         let (tx, run_in) = tx.split();
-//!         (values, run_in, async move { create_order(db, tx(), req).await })
+//!     HandlerFuture::new(const { &Options { .. } }, req, |req, is_keyed| {
+//!         let (tx, transaction) = tx.split();
+//!         let future = Box::pin(async move { create_order(db, tx(), req).await });
+//!         HandlerCall { values, transaction, future, .. }
 //!     })
 //! ```
 //!
@@ -284,6 +285,7 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     if handler.is_transactional() {
         future = quote_spanned!(at=> async move { #future.await });
     }
+    future = quote_spanned!(at=> ::std::boxed::Box::pin(#future));
     if !handler.is_generic() {
         future = quote_spanned!(at=> #runtime::__private::handler_bounds::require_send(#future));
     }
@@ -301,25 +303,33 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     };
     let values = subject::expand(options, arguments);
     let (last, _) = handler.last_argument();
-    let run_in = format_ident!("__idempotent_run_in");
+    let transaction = format_ident!("__idempotent_transaction");
     let txs = arguments.iter().filter(|argument| argument.is_tx).map(
         |Argument { declared, name, .. }| {
             let at = Span::mixed_site().located_at(declared.ty.span());
-            quote_spanned!(at=> let (#name, #run_in) = #name.split();)
+            quote_spanned!(at=> let (#name, #transaction) = #name.split();)
         },
     );
-    // A workflow with a `Tx` is reported as a mistake. Its code still compiles, so that the router
-    // gets no error.
-    let (constructor, parts) = if handler.is_transactional() && !options.is_workflow {
-        (quote!(transactional), quote!((#values, #run_in, #future)))
+    let transaction = if handler.is_transactional() {
+        transaction.to_token_stream()
     } else {
-        (quote!(new), quote!((#values, #future)))
+        quote!(::core::option::Option::None)
     };
     let wrapper = format_ident!("{}", handler.future_name());
     quote! {
-        #runtime::handler::#wrapper::#constructor(#run_options, #last, |#last, __idempotent_is_keyed| {
+        #runtime::handler::#wrapper::new(#run_options, #last, |#last, __idempotent_is_keyed| {
             #(#txs)*
-            #parts
+            let __idempotent_values = #values;
+            let __idempotent_future = #future;
+            #runtime::__private::HandlerCall {
+                values: __idempotent_values,
+                transaction: #transaction,
+                is_error_without_status: {
+                    use #runtime::__private::handler_bounds::{self as __idempotent_bounds, CheckResult as _};
+                    (&&__idempotent_bounds::probe_of_output(&__idempotent_future)).__idempotent_result()
+                },
+                future: __idempotent_future,
+            }
         })
     }
 }

@@ -57,7 +57,8 @@ impl Handler {
         all_of(mistakes)?;
         arguments::mark_tx(&options, &mut arguments, errors);
         options.expressions.retain(|(option, expression)| {
-            let mistake = subject::find_mistake(option, expression, &arguments);
+            let mistake =
+                subject::find_mistake(option, expression, options.key.is_some(), &arguments);
             let is_right = mistake.is_none();
             errors.extend(mistake);
             is_right

@@ -46,6 +46,8 @@ pub(crate) struct AttributeOptions {
     pub(crate) is_workflow: bool,
     /// True if the attribute has the option `required` or `workflow`.
     pub(crate) is_required: bool,
+    /// The place of the option `key`, if the attribute has it, even with a wrong value.
+    pub(crate) key: Option<Span>,
     /// False if the attribute has the option `openapi = false`.
     pub(crate) has_openapi: bool,
     /// The options `subject`, `key` and `compare`, with their expressions over the arguments of the
@@ -82,6 +84,7 @@ impl AttributeOptions {
             own_transaction: find("own_transaction").map(Spanned::span),
             is_workflow: find("workflow").is_some(),
             is_required: find("required").or_else(|| find("workflow")).is_some(),
+            key: find("key").map(Spanned::span),
             has_openapi: true,
             expressions: Vec::new(),
             fields: Vec::new(),
@@ -157,14 +160,9 @@ impl AttributeOptions {
             "openapi" => self.has_openapi = value::<LitBool>(meta, "`true` or `false`")?.value,
             "subject" | "key" | "compare" => {
                 let expression = match value(meta, "an expression")? {
-                    // `compare = ()` must also replace the body, so it compares a constant.
-                    Expr::Tuple(tuple) if name == "compare" && tuple.elems.is_empty() => {
-                        vec![parse_quote!("")]
-                    }
                     // For `compare = (a, b)`, mistakes in `a` and in `b` are reported separately.
-                    Expr::Tuple(tuple) if name == "compare" => tuple.elems.into_iter().collect(),
-                    Expr::Lit(text) if name != "subject" => {
-                        return error(&text, format!("remove the quotes, {}", example(&name)));
+                    Expr::Tuple(tuple) if name == "compare" && !tuple.elems.is_empty() => {
+                        tuple.elems.into_iter().collect()
                     }
                     expression => vec![expression],
                 };

@@ -5,8 +5,10 @@
 use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote, quote_spanned};
 use syn::{
-    Error, Expr, ExprAsync, ExprAwait, ExprClosure, ExprReturn, ExprTry, ExprTryBlock, Item, Pat,
+    Error, Expr, ExprAsync, ExprAwait, ExprClosure, ExprLit, ExprReturn, ExprTry, ExprTryBlock,
+    Item, Lit, Pat,
     ext::IdentExt,
+    parse_quote,
     spanned::Spanned,
     visit::Visit,
     visit_mut::{VisitMut, visit_pat_mut},
@@ -17,14 +19,117 @@ use crate::{
     options::{AttributeOptions, example},
 };
 
-/// Returns an error if the expression uses `.await`, `?`, `return` or the transaction. The
-/// expression is evaluated before the transaction begins, in a closure that cannot wait and cannot
-/// return an error.
+/// Returns an error if the expression cannot be evaluated before the handler, or ignores the request.
+/// `has_key` is true if the attribute has the option `key`.
 pub(crate) fn find_mistake(
     option: &str,
     expression: &Expr,
+    has_key: bool,
     arguments: &[Argument],
 ) -> Option<Error> {
+    find_early_use(option, expression, arguments).or_else(|| {
+        let message = match option {
+            "subject" => explain_constant_subject(expression, has_key, arguments),
+            _ => explain_missing_argument(option, expression, arguments),
+        };
+        Some(Error::new_spanned(expression, message?))
+    })
+}
+
+/// Returns an error message if a `key` or a value of `compare` does not depend on the request.
+fn explain_missing_argument(option: &str, value: &Expr, arguments: &[Argument]) -> Option<String> {
+    let names = names_in(value.to_token_stream());
+    if has_any(arguments, &names) || (option == "compare" && is_unit(value)) {
+        return None;
+    }
+    let consequence = if option == "key" {
+        "so it can't tell a retry from a new request"
+    } else {
+        "so a retry with another payload would get the stored response"
+    };
+    let cure = if string_of(value).is_some() {
+        "remove the quotes"
+    } else {
+        "take the value from an argument"
+    };
+    Some(format!(
+        "this value of `{option}` uses no argument of the handler, {consequence}: {cure}, {}",
+        example(option)
+    ))
+}
+
+/// Returns an error message if a `subject` is a literal or a constant that was probably meant to name
+/// the user. Only the sender of a webhook has a constant name.
+fn explain_constant_subject(value: &Expr, has_key: bool, arguments: &[Argument]) -> Option<String> {
+    let is_quoted_code = string_of(value).is_some_and(|string| {
+        let before_dot = string.split_once('.').map(|(name, _)| name);
+        let mut names = names_in_format_string(&string);
+        names.extend(before_dot.and_then(|name| syn::parse_str(name).ok()));
+        has_any(arguments, &names)
+    });
+    let cure = if is_quoted_code {
+        "remove the quotes, as in `subject = user.id`, or write `subject = format!(\"user:{id}\")`"
+    } else if !has_key && is_constant(value, arguments) {
+        "take the subject from an argument, as in `subject = user.id`. For guests, use `shared_scope`"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "this `subject` is the same for all callers, so they would get each other's responses: {cure}. \
+         If the route has only one caller, write an expression such as `subject = String::from(\"partner\")`"
+    ))
+}
+
+/// True for a literal, and for a path such as `SENDER` or `Sender::Stripe`. A name in lower case that
+/// is no argument is left to the compiler, which suggests the right spelling.
+fn is_constant(value: &Expr, arguments: &[Argument]) -> bool {
+    match unwrapped(value) {
+        Expr::Lit(_) => true,
+        Expr::Path(path) => {
+            let name = path.path.segments.last().map(|last| last.ident.unraw());
+            name.is_some_and(|name| name.to_string().starts_with(char::is_uppercase))
+                && !has_any(arguments, &names_in(path.to_token_stream()))
+        }
+        _ => false,
+    }
+}
+
+/// True for the `()` of `compare = ()`.
+fn is_unit(value: &Expr) -> bool {
+    matches!(value, Expr::Tuple(tuple) if tuple.elems.is_empty())
+}
+
+/// The content of a string literal.
+fn string_of(value: &Expr) -> Option<String> {
+    match unwrapped(value) {
+        Expr::Lit(ExprLit {
+            lit: Lit::Str(string),
+            ..
+        }) => Some(string.value()),
+        _ => None,
+    }
+}
+
+/// An expression without the parentheses, `&` and `*` around it.
+fn unwrapped(value: &Expr) -> &Expr {
+    match value {
+        Expr::Group(group) => unwrapped(&group.expr),
+        Expr::Paren(paren) => unwrapped(&paren.expr),
+        Expr::Reference(reference) => unwrapped(&reference.expr),
+        Expr::Unary(unary) => unwrapped(&unary.expr),
+        _ => value,
+    }
+}
+
+/// True if one of the names is a variable of the arguments.
+fn has_any(arguments: &[Argument], names: &[Ident]) -> bool {
+    !variables_named(arguments, names).is_empty()
+}
+
+/// Returns an error if the expression uses `.await`, `?`, `return` or the transaction. The
+/// expression is evaluated before the transaction begins, in a closure that cannot wait and cannot
+/// return an error.
+fn find_early_use(option: &str, expression: &Expr, arguments: &[Argument]) -> Option<Error> {
     let mut search = ExitSearch(None);
     search.visit_expr(expression);
     if let Some((place, token)) = search.0 {
@@ -120,7 +225,9 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
         .iter()
         .filter(|(option, _)| option == "compare");
     let compared = compared.map(|(_, expression)| {
-        let (at, compared) = value(expression);
+        // `compare = ()` must also replace the body, so it compares a constant.
+        let nothing = is_unit(expression).then(|| parse_quote!(""));
+        let (at, compared) = value(nothing.as_ref().unwrap_or(expression));
         quote_spanned!(at=> &(&&__idempotent_bounds::TextValue(#compared)).__idempotent_compared())
     });
     let compared: Vec<_> = compared.collect();
@@ -212,7 +319,10 @@ fn mentioned(options: &AttributeOptions, arguments: &[Argument]) -> Vec<Ident> {
         .expressions
         .iter()
         .flat_map(|(_, value)| names_in(value.to_token_stream()));
-    let names: Vec<_> = names.collect();
+    variables_named(arguments, &names.collect::<Vec<_>>())
+}
+
+fn variables_named(arguments: &[Argument], names: &[Ident]) -> Vec<Ident> {
     let bindings = arguments
         .iter()
         .flat_map(|argument| bindings(&argument.declared.pat));
@@ -221,17 +331,32 @@ fn mentioned(options: &AttributeOptions, arguments: &[Argument]) -> Vec<Ident> {
         .collect()
 }
 
-/// All names that an expression may read, without `r#`.
+/// All variables that an expression may read, without `r#`.
 fn names_in(tokens: TokenStream) -> Vec<Ident> {
     let mut names = Vec::new();
-    let mut dots = 0;
-    for token in tokens {
-        let is_dot = matches!(&token, TokenTree::Punct(punct) if punct.as_char() == '.');
+    collect_names(tokens, false, &mut names);
+    names
+}
+
+/// `is_in_macro` is true for the input of a macro, where a string can be a format string.
+fn collect_names(tokens: TokenStream, is_in_macro: bool, names: &mut Vec<Ident>) {
+    let tokens: Vec<_> = tokens.into_iter().collect();
+    for (index, token) in tokens.iter().enumerate() {
+        let (before, rest) = tokens.split_at(index);
+        let follows = |punctuation: &str| is_punctuation(&mut before.iter().rev(), punctuation);
         match token {
-            // In `user.id`, `id` is a field. In `0..id`, it is a variable.
-            TokenTree::Ident(name) if dots != 1 => names.push(name.unraw()),
-            TokenTree::Group(group) => names.extend(names_in(group.stream())),
-            TokenTree::Literal(literal) => {
+            TokenTree::Ident(name) => {
+                // In `user.id`, `id` is a field. In `0..id`, it is a variable.
+                let is_field = follows(".") && !follows("..");
+                let is_in_path = follows("::") || is_punctuation(&mut rest.iter().skip(1), "::");
+                if !is_field && !is_in_path {
+                    names.push(name.unraw());
+                }
+            }
+            TokenTree::Group(group) => {
+                collect_names(group.stream(), is_in_macro || follows("!"), names);
+            }
+            TokenTree::Literal(literal) if is_in_macro => {
                 for mut name in names_in_format_string(&literal.to_string()) {
                     name.set_span(literal.span());
                     names.push(name);
@@ -239,9 +364,14 @@ fn names_in(tokens: TokenStream) -> Vec<Ident> {
             }
             _ => {}
         }
-        dots = if is_dot { dots + 1 } else { 0 };
     }
-    names
+}
+
+/// True if the tokens begin with these characters.
+fn is_punctuation(tokens: &mut dyn Iterator<Item = &TokenTree>, expected: &str) -> bool {
+    expected.chars().all(|expected| {
+        matches!(tokens.next(), Some(TokenTree::Punct(punct)) if punct.as_char() == expected)
+    })
 }
 
 /// Returns `user`, `id`, `width` and `digits` for `"{user}:{id:width$.digits$}"`.

@@ -34,6 +34,15 @@ pub(crate) fn contains_impl(ty: &Type) -> bool {
     contains_ident(ty.to_token_stream(), "impl")
 }
 
+/// True if the whole type is an `impl Trait`.
+pub(crate) fn is_impl(ty: &Type) -> bool {
+    match ty {
+        Type::Group(group) => is_impl(&group.elem),
+        Type::Paren(paren) => is_impl(&paren.elem),
+        _ => matches!(ty, Type::ImplTrait(_)),
+    }
+}
+
 pub(crate) fn contains_ident(tokens: TokenStream, name: &str) -> bool {
     tokens.into_iter().any(|token| match token {
         TokenTree::Ident(ident) => ident == name,

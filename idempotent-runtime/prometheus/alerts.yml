@@ -50,6 +50,20 @@ groups:
           summary: A request may have taken effect, and waits for a decision.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyoutcomeunknown
 
+      - alert: IdempotencyRecordNotPrepared
+        expr: |
+          group by (job, route) (
+            increase(idempotency_record_not_prepared[15m]) > 0
+            or (last_over_time(idempotency_record_not_prepared[15m]) > 0
+              unless last_over_time(idempotency_record_not_prepared[15m])
+                == last_over_time(idempotency_record_not_prepared[1h] offset 15m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: A handler has succeeded without recording its response in its own transaction.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyrecordnotprepared
+
       - alert: IdempotencyWorkflowParked
         expr: max by (job) (idempotency_journals_parked) > 0
         for: 10m

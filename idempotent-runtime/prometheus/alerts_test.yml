@@ -109,6 +109,41 @@ tests:
         eval_time: 60m
         exp_samples: []
 
+  - name: IdempotencyRecordNotPrepared
+    interval: 1m
+    input_series:
+      - series: idempotency_record_not_prepared{job="two-replicas", instance="a", route="/pay"}
+        values: 0x39 1x30
+      - series: idempotency_record_not_prepared{job="two-replicas", instance="b", route="/pay"}
+        values: 0x39 2x30
+      - series: idempotency_record_not_prepared{job="appears-at-1", instance="a", route="/pay"}
+        values: _x40 1x30
+      - series: idempotency_record_not_prepared{job="exits-after-event", instance="a", route="/pay"}
+        values: _x40 1 stale
+      - series: idempotency_record_not_prepared{job="returns-at-1", instance="a", route="/pay"}
+        values: 0x10 stale _x28 1x30
+      - series: idempotency_record_not_prepared{job="same-count-after-restart", instance="a", route="/pay"}
+        values: 1x35 0x3 1x30
+      - series: idempotency_record_not_prepared{job="restart", instance="a", route="/pay"}
+        values: 3x39 0x30
+      - series: idempotency_record_not_prepared{job="missed-scrapes", instance="a", route="/pay"}
+        values: 3x19 stale _x15 3x35
+    promql_expr_test:
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyRecordNotPrepared", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyRecordNotPrepared", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="two-replicas", route="/pay"}', value: 1 }
+          - { labels: '{job="appears-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="exits-after-event", route="/pay"}', value: 1 }
+          - { labels: '{job="returns-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="same-count-after-restart", route="/pay"}', value: 1 }
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyRecordNotPrepared", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
   - name: IdempotencyWorkflowParked
     interval: 1m
     input_series:

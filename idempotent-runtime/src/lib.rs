@@ -183,7 +183,7 @@ pub use self::transaction::Tx;
 pub use self::{
     engine::{Health, StoreHealth},
     error::{Error, ErrorKind},
-    http::{IdempotencyContext, IdempotencyLayer},
+    http::{FinishRequestLayer, IdempotencyContext, IdempotencyLayer},
     key::{Caller, IdempotencyKey, Subject},
     runtime::{IdempotencyRuntime, RuntimeBuilder},
     settings::{OnStoreFailure, Settings},
@@ -200,7 +200,7 @@ pub mod __private {
     pub use crate::__idempotent_postgres as postgres;
     pub use crate::__idempotent_workflow as workflow;
     pub use crate::http::{
-        FromArguments, Options, TransactionContext, VerdictRule, Via, handler_bounds,
+        FromArguments, HandlerCall, Options, TransactionContext, VerdictRule, Via, handler_bounds,
     };
     #[cfg(feature = "_sql")]
     pub use crate::http::{IsTx, PendingTx};

@@ -1,3 +1,6 @@
-//! The tower service that an [`IdempotencyLayer`](crate::IdempotencyLayer) creates.
+//! The tower services that an [`IdempotencyLayer`](crate::IdempotencyLayer) and a
+//! [`FinishRequestLayer`](crate::FinishRequestLayer) create.
 
-pub use crate::http::{IdempotencyService, ResponseFuture};
+pub use crate::http::{
+    FinishRequestFuture, FinishRequestService, IdempotencyService, ResponseFuture,
+};

@@ -42,7 +42,7 @@ impl Workflow for Payment {
     }
 }
 
-#[idempotent(workflow, subject = "alice")]
+#[idempotent(workflow, subject = String::from("alice"))]
 async fn pay(Path(calls): Path<usize>) -> Payment {
     Payment { calls }
 }

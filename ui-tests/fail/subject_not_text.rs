@@ -12,6 +12,9 @@ async fn create(Json(user): Json<User>) -> String {
     user.id.to_string()
 }
 
+#[idempotent(subject = guest)]
+async fn optional(Json(guest): Json<Option<u32>>) {}
+
 fn main() {
-    let _ = create;
+    let _ = (create, optional);
 }

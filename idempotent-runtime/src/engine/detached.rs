@@ -1,6 +1,7 @@
 //! A future that finishes even if nobody waits for it any more.
 
 use std::{
+    convert::identity,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -28,6 +29,21 @@ impl<T: Send + 'static> Detached<T> {
             context: None,
         }
     }
+
+    /// Drops the future, which then does not continue.
+    pub(crate) fn cancel(&mut self) {
+        self.future = None;
+    }
+
+    /// If the future has begun and not ended, passes it to `wrap`, and runs the result in a new task.
+    pub(crate) fn spawn<F>(&mut self, wrap: impl FnOnce(BoxFuture<'static, T>) -> F)
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        if let (Some(future), Some((runtime, span))) = (self.future.take(), self.context.take()) {
+            drop(runtime.spawn(wrap(future).instrument(span)));
+        }
+    }
 }
 
 impl<T: Send + 'static> Future for Detached<T> {
@@ -52,8 +68,6 @@ impl<T: Send + 'static> Future for Detached<T> {
 
 impl<T: Send + 'static> Drop for Detached<T> {
     fn drop(&mut self) {
-        if let (Some(future), Some((runtime, span))) = (self.future.take(), self.context.take()) {
-            drop(runtime.spawn(future.instrument(span)));
-        }
+        self.spawn(identity);
     }
 }

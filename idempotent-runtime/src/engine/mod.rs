@@ -89,8 +89,8 @@ pub(crate) struct Engine {
     /// Counts the running handlers.
     runs: TaskTracker,
     run_limit: RunLimit,
-    /// The transactions of requests without a key, and the tasks of the worker. They are not in
-    /// `runs`, but [`drain`](Self::drain) waits for them.
+    /// The transactions of requests without a key, the middleware below a `FinishRequestLayer`, and
+    /// the tasks of the worker. They are not in `runs`, but [`drain`](Self::drain) waits for them.
     pub(crate) uncounted_runs: TaskTracker,
     retry_queue: RetryQueue,
     renewal_queue: RenewalQueue,

@@ -25,9 +25,10 @@ use crate::{
 /// also lets a handler record its response in [its own transaction](crate::guide::own_transaction).
 ///
 /// Make the context an argument of the handler. If the handler extracts the context from a
-/// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None`, as for
-/// a request without a key or a handler without `#[idempotent]`. To get a key for a call to another
-/// service, use a [`Workflow`](crate::workflow::Workflow).
+/// `Request` instead, or an extractor takes it from a copy of the `Parts`, the context does not know
+/// the key. Then [`key`](Self::key) is `None`, as for a request without a key or a handler without
+/// `#[idempotent]`. To get a key for a call to another service, use a
+/// [`Workflow`](crate::workflow::Workflow).
 ///
 /// ```
 /// use idempotent_runtime::{IdempotencyContext, idempotent};
@@ -52,6 +53,18 @@ pub struct IdempotencyContext(Arc<RunContext>);
 /// extensions.
 #[derive(Clone)]
 pub(super) struct BelowLayer;
+
+/// The extension in which the extractors of a request find its context.
+struct ContextSlot(Option<IdempotencyContext>);
+
+/// A copy of the extensions lacks a context that has not begun. A batch route can give such copies to
+/// several requests. If they shared a context, one handler would record its response under the key of
+/// another.
+impl Clone for ContextSlot {
+    fn clone(&self) -> Self {
+        Self(self.0.clone().filter(IdempotencyContext::has_begun))
+    }
+}
 
 /// The data that all clones of a context share.
 #[derive(Default)]
@@ -141,9 +154,16 @@ impl IdempotencyContext {
     /// Returns the context in the extensions. Ignores the context of another handler that has
     /// passed its request on to this one.
     pub(super) fn requested(extensions: &Extensions) -> Option<Self> {
-        let context = extensions.get::<Self>()?;
-        let is_new = context.0.run.get().is_none();
-        (is_new || extensions.get::<BelowLayer>().is_some()).then(|| context.clone())
+        let context = Self::find(extensions)?;
+        (!context.has_begun() || extensions.get::<BelowLayer>().is_some()).then(|| context.clone())
+    }
+
+    fn find(extensions: &Extensions) -> Option<&Self> {
+        extensions.get::<ContextSlot>()?.0.as_ref()
+    }
+
+    fn has_begun(&self) -> bool {
+        self.0.run.get().is_some()
     }
 
     /// Returns the context in the extensions. If there is none, this adds a new one for the
@@ -152,19 +172,19 @@ impl IdempotencyContext {
         Self::requested(&parts.extensions).unwrap_or_else(|| {
             let header = runtime::key_header(runtime::of(&parts.extensions));
             let has_header = !parts.method.is_safe() && parts.headers.contains_key(header);
-            let running = parts.extensions.get::<Self>().and_then(Self::keyed_run);
+            let running = Self::find(&parts.extensions).and_then(Self::keyed_run);
             let context = Self(Arc::new(RunContext {
                 has_seen_key: has_header || running.is_some(),
                 ..RunContext::default()
             }));
-            parts.extensions.insert(context.clone());
+            parts.extensions.insert(ContextSlot(Some(context.clone())));
             context
         })
     }
 
     /// Called when the handler begins. `run` is `None` if the request has no key.
     pub(super) fn begin(&self, run: Option<KeyedRun>) {
-        // This cannot fail, because a request runs only once.
+        // This cannot fail: a request runs only once, and no other request has this context.
         drop(self.0.run.set(run));
     }
 }

@@ -6,7 +6,7 @@ use std::{fmt, future::ready, marker::PhantomData, ops::Deref, pin::pin};
 use axum::{
     body::Body,
     extract::{FromRequest, Request},
-    http::{Method, request::Parts},
+    http::{HeaderMap, HeaderName, Method, request::Parts},
     response::{IntoResponse, Response},
 };
 use futures_util::{
@@ -26,7 +26,8 @@ use super::{
 use crate::{
     body::{BodySender, Buffer, End, Limits, has_content_type, is_over_limit},
     key::KeySource,
-    runtime::{self, IdempotencyRuntime, key_header},
+    protocol::UNFINISHED_HEADER,
+    runtime::{self, IdempotencyRuntime, Runtime, key_header},
 };
 
 /// Finding out the limit of Axum's extractors takes time, so it is done only for a body that is
@@ -77,6 +78,8 @@ pub(super) enum Key {
         /// Writes the error response if the handler requires a key.
         runtime: Option<IdempotencyRuntime>,
         context: Option<IdempotencyContext>,
+        /// A header that the client probably meant as its key.
+        other_header: Option<HeaderName>,
     },
     Present(Box<KeyedRequest>),
 }
@@ -208,7 +211,21 @@ fn without_key(request: &Request, key_source: KeySource) -> Option<Key> {
     Some(Key::Absent {
         runtime: request.extensions().get().cloned(),
         context: context(),
+        other_header: runtime.and_then(|runtime| other_key_header(request.headers(), runtime)),
     })
+}
+
+/// Finds a header such as `X-Idempotency-Key` or `Idempotence-Token` that the runtime does not know.
+fn other_key_header(headers: &HeaderMap, runtime: &Runtime) -> Option<HeaderName> {
+    let is_known = |name: &HeaderName| {
+        *name == runtime.settings.replay_header
+            || *name == UNFINISHED_HEADER
+            || runtime.scope_headers.contains(name)
+    };
+    headers
+        .keys()
+        .find(|name| name.as_str().contains("idempoten") && !is_known(name))
+        .cloned()
 }
 
 /// Reads everything but the body of a request with a key.

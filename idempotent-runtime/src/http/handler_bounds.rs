@@ -16,6 +16,7 @@
 //! of the trait [`Replayable`].
 
 use std::{
+    any::type_name,
     borrow::{Borrow, Cow},
     fmt::Display,
     future::Future,
@@ -25,10 +26,11 @@ use std::{
 };
 
 use axum::{
+    Json,
     body::Body,
     extract::{FromRequest, FromRequestParts},
-    http::{HeaderValue, response::Parts},
-    response::{IntoResponse, Redirect, Sse},
+    http::{HeaderValue, StatusCode, response::Parts},
+    response::{Html, IntoResponse, Redirect, Sse},
 };
 use serde_json::Value;
 
@@ -170,6 +172,89 @@ macro_rules! tuples {
     )*};
 }
 tuples!(() (A) (A B) (A B C) (A B C D) (A B C D E));
+
+/// Returns a [`Probe`] of the type that a handler returns.
+#[must_use]
+pub fn probe_of_output<F: Future>(_: &F) -> Probe<F::Output> {
+    Probe::NEW
+}
+
+/// Finds out whether a handler returns a `Result`, so that the runtime can recognize its errors.
+pub trait CheckResult<T> {
+    /// Returns the function for the field `HandlerCall::is_error_without_status`.
+    fn __idempotent_result(&self) -> fn(&T) -> bool {
+        |_| false
+    }
+}
+impl<T, E> CheckResult<Result<T, E>> for &Probe<Result<T, E>> {
+    fn __idempotent_result(&self) -> fn(&Result<T, E>) -> bool {
+        |result| result.is_err() && !begins_with_status::<E>()
+    }
+}
+impl<T> CheckResult<T> for Probe<T> {}
+
+/// True for `StatusCode`, and for a tuple that begins with one. This compares names, because a
+/// [`Probe`] cannot see the type behind a type parameter or an `impl IntoResponse`.
+fn begins_with_status<E>() -> bool {
+    let name = type_name::<E>();
+    let first = name.strip_prefix('(').unwrap_or(name).split(',').next();
+    first == Some(type_name::<StatusCode>())
+}
+
+/// Finds out whether `impl IntoResponse` hides a `Result` whose error Axum sends as a 200. The runtime
+/// could not recognize this error.
+pub trait CheckHiddenError {
+    /// The type of the error, or `()` if it may have a status.
+    type Rejected;
+    fn __idempotent_hidden_error(&self) -> Probe<Self::Rejected> {
+        Probe::NEW
+    }
+}
+impl<T: HasErrorWithoutStatus> CheckHiddenError for &Probe<T> {
+    type Rejected = T::Error;
+}
+impl<T> CheckHiddenError for Probe<T> {
+    type Rejected = ();
+}
+
+/// A `Result` whose error never has a status. The error message below is for the same mistake as that
+/// of [`RedirectWithVerdict`].
+#[diagnostic::on_unimplemented(
+    message = "the compiler can't infer the type of this handler's response",
+    label = "this handler never returns a response"
+)]
+pub trait HasErrorWithoutStatus {
+    type Error;
+}
+/// Accepts a handler that never returns, as [`RedirectWithVerdict`] does.
+impl HasErrorWithoutStatus for () {
+    type Error = ();
+}
+impl<T> HasErrorWithoutStatus for Result<T, String> {
+    type Error = String;
+}
+impl<'a, T> HasErrorWithoutStatus for Result<T, &'a str> {
+    type Error = &'a str;
+}
+impl<T, E> HasErrorWithoutStatus for Result<T, Json<E>> {
+    type Error = Json<E>;
+}
+impl<T, E> HasErrorWithoutStatus for Result<T, Html<E>> {
+    type Error = Html<E>;
+}
+
+/// The compiler shows this error message for an error without a status behind `impl IntoResponse`.
+/// Only `()` implements this trait: it means that the check has found no mistake.
+#[diagnostic::on_unimplemented(
+    message = "Axum sends the error `{Self}` as a 200, so `#[idempotent]` would store it as a success",
+    label = "this hides a `Result` whose error has no status",
+    note = "give the error a status, e.g. `(StatusCode::BAD_REQUEST, error)`, or a `Verdict`",
+    note = "or write the return type as a `Result`, so that the attribute can recognize an `Err`"
+)]
+pub trait HidesNoError {}
+#[diagnostic::do_not_recommend]
+impl HidesNoError for () {}
+pub fn require_no_hidden_error<T: HidesNoError>(_: Probe<T>) {}
 
 /// Finds out whether an argument is a `Tx`.
 pub trait CheckTx {
@@ -342,7 +427,10 @@ pub fn require_send<F: Future + Send>(future: F) -> F {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the `subject` of `#[idempotent]`",
     label = "this `subject` can't be formatted as a string",
-    note = "the subject is an expression whose type implements `Display`, e.g. `subject = user.id`"
+    note = "the subject is an expression whose type implements `Display`, e.g. `subject = user.id`",
+    note = "if the value is an `Option`, reject `None` in an extractor. With `unwrap_or_default()` \
+        all guests could be one user, and `{{:?}}` prints each secret header as `Some(Sensitive)`, so \
+        callers would get each other's responses"
 )]
 pub trait AsSubject: Display {}
 #[diagnostic::do_not_recommend]

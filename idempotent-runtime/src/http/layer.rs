@@ -21,10 +21,13 @@ use futures_util::future::BoxFuture;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{FromArguments, HandlerFuture, Idempotent, Options, VerdictRule, context::BelowLayer};
+use super::{
+    FromArguments, HandlerCall, HandlerFuture, Idempotent, Options, VerdictRule,
+    context::BelowLayer,
+};
 use crate::{
     error::{Error, ErrorKind},
-    runtime::IdempotencyRuntime,
+    runtime::{IdempotencyRuntime, VerdictFn},
     settings::{LEASE_BOUNDS, OnStoreFailure, RETENTION_BOUNDS, WAIT_BOUNDS, in_bounds},
     verdict::Verdict,
 };
@@ -65,13 +68,13 @@ use crate::{
 /// - By default a 2xx is stored. A 408 or 504 is an unknown outcome, because the handler may have
 ///   been cancelled. Any other response frees the key. A [`Verdict`] changes this.
 /// - gRPC is not supported. A gRPC request with a key is rejected.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 #[must_use = "a layer has no effect until it is added to a router"]
 pub struct IdempotencyLayer {
     runtime: Option<IdempotencyRuntime>,
     name: Option<String>,
     ignore: Vec<String>,
-    verdict_rule: VerdictRule,
+    verdict: Option<Arc<VerdictFn>>,
     /// The options that borrow nothing.
     options: Options<'static>,
 }
@@ -79,12 +82,13 @@ pub struct IdempotencyLayer {
 impl Default for IdempotencyLayer {
     /// Returns a layer that finds its runtime as the attribute does: in an `Extension` outside the
     /// layer, or else the [installed](IdempotencyRuntime::install) one.
+    #[track_caller]
     fn default() -> Self {
         Self {
             runtime: None,
             name: None,
             ignore: Vec::new(),
-            verdict_rule: VerdictRule::Layer(None),
+            verdict: None,
             options: Options::new("IdempotencyLayer"),
         }
     }
@@ -93,6 +97,7 @@ impl Default for IdempotencyLayer {
 impl IdempotencyLayer {
     /// Returns a layer that uses `runtime`. The settings of the runtime are the defaults of all
     /// options.
+    #[track_caller]
     pub fn new(runtime: IdempotencyRuntime) -> Self {
         Self {
             runtime: Some(runtime),
@@ -113,8 +118,9 @@ impl IdempotencyLayer {
     ///
     /// The store of the runtime must be a [`PostgresStore`](crate::PostgresStore). Otherwise a
     /// request with a key gets a 500. While the store is down, it gets a 503, whatever
-    /// [`on_store_failure`](Self::on_store_failure) says. The lease is 10 s, unless the layer or the
-    /// settings choose one.
+    /// [`on_store_failure`](Self::on_store_failure) says. The lease is 10 s and the wait is 11 s,
+    /// unless the layer or the settings choose others. After a 408 or 504, the key is free unless the
+    /// handler has committed its record.
     ///
     /// A success without `prepare_record` is logged as an error. So keep other routes out of this
     /// layer, and return [`Verdict::Release`] from a branch that writes nothing.
@@ -190,7 +196,7 @@ impl IdempotencyLayer {
     /// # drop(layer);
     /// ```
     pub fn verdict(mut self, verdict: impl Fn(&Parts) -> Verdict + Send + Sync + 'static) -> Self {
-        self.verdict_rule = VerdictRule::Layer(Some(Arc::new(verdict)));
+        self.verdict = Some(Arc::new(verdict));
         self
     }
 
@@ -252,16 +258,33 @@ impl IdempotencyLayer {
         let options = Options {
             name: self.name.as_deref(),
             ignore: &ignore,
-            verdict: &self.verdict_rule,
+            verdict: &VerdictRule::Layer {
+                function: self.verdict.clone(),
+                has_own_transaction: self.options.own_transaction,
+            },
             ..self.options
         };
         let run: HandlerFuture<_> =
             HandlerFuture::new(&options, request, |mut request: Request, _| {
                 request.extensions_mut().insert(BelowLayer);
-                let handler = async move { inner.call(request).await.into_response() };
-                (FromArguments::default(), handler)
+                HandlerCall {
+                    values: FromArguments::default(),
+                    transaction: None,
+                    is_error_without_status: |_| false,
+                    future: Box::pin(async move { inner.call(request).await.into_response() }),
+                }
             });
         run.await.into_response()
+    }
+}
+
+impl fmt::Debug for IdempotencyLayer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IdempotencyLayer")
+            .field("runtime", &self.runtime)
+            .field("name", &self.name)
+            .field("ignore", &self.ignore)
+            .finish_non_exhaustive()
     }
 }
 

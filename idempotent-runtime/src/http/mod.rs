@@ -24,6 +24,7 @@ mod prepared_record;
 mod context;
 #[cfg(feature = "testing")]
 mod observer;
+mod finish_request;
 
 mod options;
 #[doc(hidden)]
@@ -42,8 +43,9 @@ pub use self::workflow::WorkflowFuture;
 pub use self::{
     context::IdempotencyContext,
     extract::{Idempotent, Via},
+    finish_request::{FinishRequestFuture, FinishRequestLayer, FinishRequestService},
     layer::{IdempotencyLayer, IdempotencyService, ResponseFuture},
     options::Options,
-    run::{FromArguments, HandlerFuture, HandlerResponse, TransactionContext},
+    run::{FromArguments, HandlerCall, HandlerFuture, HandlerResponse, TransactionContext},
     verdict_rule::VerdictRule,
 };

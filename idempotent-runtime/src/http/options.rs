@@ -1,6 +1,6 @@
 //! The options of one `#[idempotent(..)]` attribute or one layer.
 
-use std::time::Duration;
+use std::{panic::Location, time::Duration};
 
 use super::verdict_rule::VerdictRule;
 use crate::{
@@ -9,12 +9,14 @@ use crate::{
     protocol::Protocol,
     runtime::Runtime,
     settings::{IsolationLevel, MAX_RETENTION, OnStoreFailure},
-    telemetry::metrics::RouteMetrics,
+    telemetry::{metrics::RouteMetrics, warnings::HandlerId},
 };
 
-/// The default lease with `own_transaction`, where a short lease cannot repeat a write. It ends while
-/// a client's second retry waits, and the SDKs of Stripe and `OpenAI` give up after that one.
+/// The default lease with `own_transaction`, where a short lease cannot repeat a write.
 const OWN_TRANSACTION_LEASE: Duration = Duration::from_secs(10);
+/// The default wait with `own_transaction`. It outlasts the lease, so one retry is enough after a
+/// crash. The SDKs of Stripe and `OpenAI` retry twice, and the first retry may reach no live replica.
+const OWN_TRANSACTION_WAIT: Duration = Duration::from_secs(11);
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.
 #[derive(Debug, Clone, Copy)]
@@ -25,6 +27,8 @@ const OWN_TRANSACTION_LEASE: Duration = Duration::from_secs(10);
 pub struct Options<'a> {
     /// The Rust path of the handler, such as `shop::create_order`, for log lines.
     pub handler: &'static str,
+    /// Where the attribute is written, or the layer is created.
+    pub location: &'static Location<'static>,
     /// True if a request without a key is rejected.
     pub required: bool,
     /// True if all callers share one scope, in which each key must be a random UUID.
@@ -55,9 +59,11 @@ pub struct Options<'a> {
 impl Options<'_> {
     /// The options of `#[idempotent]` without arguments.
     #[must_use]
+    #[track_caller]
     pub const fn new(handler: &'static str) -> Self {
         Self {
             handler,
+            location: Location::caller(),
             required: false,
             shared_scope: false,
             name: None,
@@ -70,6 +76,13 @@ impl Options<'_> {
             isolation: None,
             changes_role: false,
             own_transaction: false,
+        }
+    }
+
+    pub(super) fn handler_id(&self) -> HandlerId {
+        HandlerId {
+            name: self.handler,
+            location: self.location,
         }
     }
 
@@ -118,7 +131,11 @@ impl Options<'_> {
                 }
                 None => settings.lease,
             },
-            wait: self.wait.unwrap_or(settings.wait),
+            wait: match self.wait {
+                Some(wait) => wait,
+                None if self.own_transaction && !settings.is_chosen("wait") => OWN_TRANSACTION_WAIT,
+                None => settings.wait,
+            },
             on_store_failure: match self.on_store_failure {
                 _ if holder.is_fenced() || self.own_transaction => OnStoreFailure::Closed,
                 Some(option) => option,

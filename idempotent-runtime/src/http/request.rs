@@ -10,8 +10,8 @@ use axum::{
 use bytes::Bytes;
 
 use super::{
-    IdempotencyContext, Options, VerdictRule, problem::Problem, replay::AcceptEncoding,
-    target::Target,
+    IdempotencyContext, Options, VerdictRule, finish_request::FinishingLayers, problem::Problem,
+    replay::AcceptEncoding, target::Target,
 };
 use crate::{
     body::has_content_type,
@@ -21,7 +21,7 @@ use crate::{
         is_repeated, without_names,
     },
     runtime::Runtime,
-    telemetry::metrics::RouteMetrics,
+    telemetry::{metrics::RouteMetrics, warnings::Warning},
 };
 
 /// A request with an idempotency key, before its handler is called.
@@ -29,6 +29,7 @@ pub(super) struct KeyedRequest {
     pub(super) runtime: Arc<Runtime>,
     pub(super) metrics: &'static RouteMetrics,
     pub(super) context: IdempotencyContext,
+    pub(super) finishing_layers: FinishingLayers,
     pub(super) accept_encoding: AcceptEncoding,
     /// Set by [`identify`](Self::identify).
     pub(super) verdict_rule: VerdictRule,
@@ -102,6 +103,7 @@ impl KeyedRequest {
             context,
             runtime,
             metrics,
+            finishing_layers: FinishingLayers::of(&parts.extensions),
             accept_encoding: AcceptEncoding::of(&parts.headers),
             verdict_rule: VerdictRule::Attribute(None),
             body: Bytes::new(),
@@ -155,6 +157,10 @@ impl KeyedRequest {
         };
         match caller.map_err(|response| *response)? {
             Identity::Known => {}
+            Identity::SubjectIgnored => {
+                let warnings = &self.runtime.warnings;
+                warnings.log_once(options.handler_id(), &Warning::SubjectIgnored);
+            }
             Identity::Ambiguous(header) => {
                 return Err(Problem::HeaderRepeated(&header).response(Some(&self.runtime)));
             }

@@ -8,21 +8,22 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use axum::{
-    http::HeaderValue,
+    body::Body,
+    http::{HeaderValue, StatusCode, response::Parts},
     response::{IntoResponse, Response},
 };
-use futures_util::future::BoxFuture;
-use pin_project_lite::pin_project;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tracing::{Instrument as _, Span};
 
 use super::{
     Idempotent, Options, VerdictRule,
     context::KeyedRun,
     extract::Key,
+    finish_request::FinishingLayers,
     problem::{Problem, reject, rejection_name},
     replay::replay,
     request::KeyedRequest,
@@ -37,29 +38,31 @@ use crate::{
     openapi::OptionalKey,
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::{self, Runtime},
-    telemetry::{metrics::RouteMetrics, spans::OutcomeSpan},
+    telemetry::{
+        metrics::RouteMetrics,
+        spans::OutcomeSpan,
+        warnings::{HandlerId, Warning},
+    },
     transaction::{self, DynOpenTransaction, TransactionOptions},
     verdict::Verdict,
 };
 
-pin_project! {
-    /// Runs an `#[idempotent]` handler, or replays the response of an earlier attempt. This future
-    /// returns the response.
-    ///
-    /// If the request has no key and the handler has no transaction, this future only runs the
-    /// handler.
-    ///
-    /// `D` is a marker from the module [`openapi`](crate::openapi). This parameter is
-    /// [exempt from semantic versioning](crate::handler#stability).
-    #[must_use = "futures do nothing unless you `.await` or poll them"]
-    pub struct HandlerFuture<F, D = OptionalKey> {
-        #[pin]
-        state: State<F>,
-        marker: PhantomData<fn() -> D>,
-    }
+/// Runs an `#[idempotent]` handler, or replays the response of an earlier attempt. This future
+/// returns the response.
+///
+/// If the request has no key and the handler has no transaction, this future only runs the handler.
+///
+/// `D` is a marker from the module [`openapi`](crate::openapi). This parameter is
+/// [exempt from semantic versioning](crate::handler#stability).
+#[must_use = "futures do nothing unless you `.await` or poll them"]
+pub struct HandlerFuture<F: Future, D = OptionalKey> {
+    /// `None` after the first poll.
+    ready: Option<(Start, Handler<F>)>,
+    running: Option<Running<F>>,
+    marker: PhantomData<fn() -> D>,
 }
 
-impl<F, D> fmt::Debug for HandlerFuture<F, D> {
+impl<F: Future, D> fmt::Debug for HandlerFuture<F, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HandlerFuture").finish_non_exhaustive()
     }
@@ -104,19 +107,17 @@ impl<T, D> fmt::Debug for HandlerResponse<T, D> {
     }
 }
 
-pin_project! {
-    #[project = Projected]
-    enum State<F> {
-        // The handler needs neither a claim nor a transaction.
-        Plain { #[pin] handler: F },
-        // Not polled yet.
-        Ready { start: Option<Start>, handler: Option<F> },
-        Running { response: BoxFuture<'static, Response> },
-    }
+/// A handler that was called, but has not begun.
+struct Handler<F: Future> {
+    id: HandlerId,
+    future: Pin<Box<F>>,
+    is_error_without_status: fn(&F::Output) -> bool,
 }
 
 /// What must happen before the handler runs. After `Rejected` the handler does not run.
 enum Start {
+    /// The handler needs neither a claim nor a transaction.
+    Plain,
     Keyed {
         request: Arc<engine::Request>,
         keyed: Box<KeyedRequest>,
@@ -124,10 +125,32 @@ enum Start {
     /// The request has no key, but the handler needs a transaction.
     Transaction {
         context: TransactionContext,
-        handler_name: &'static str,
         verdict_rule: VerdictRule,
     },
     Rejected(Box<Response>),
+}
+
+enum Running<F> {
+    Plain(Pin<Box<F>>),
+    Guarded(BoxFuture<'static, Response>),
+}
+
+/// A call of a handler, as the attribute or the layer makes it.
+#[expect(
+    missing_debug_implementations,
+    reason = "only generated code uses this type"
+)]
+pub struct HandlerCall<F: Future> {
+    /// The values of the options `subject`, `key` and `compare`.
+    pub values: FromArguments,
+    /// The transaction that must begin before the handler runs. `None` also in a unit test, which has
+    /// begun the transaction itself.
+    pub transaction: Option<TransactionContext>,
+    /// True for an `Err` whose type does not choose a status.
+    pub is_error_without_status: fn(&F::Output) -> bool,
+    /// The future is boxed where it is made. A debug build would otherwise copy it to the stack of each
+    /// function that passes it on, and a future of 80 KiB would overflow the stack of a Tokio worker.
+    pub future: Pin<Box<F>>,
 }
 
 /// The transaction that [`HandlerFuture`] must begin before the handler, and its runtime.
@@ -138,6 +161,7 @@ enum Start {
 pub struct TransactionContext {
     pub(super) runtime: Arc<Runtime>,
     pub(super) transaction: Arc<dyn DynOpenTransaction>,
+    pub(super) finishing_layers: FinishingLayers,
 }
 
 /// What the options `subject`, `key` and `compare` read from the arguments of the handler, such as
@@ -153,81 +177,56 @@ pub struct FromArguments {
     pub compared: Option<Vec<u8>>,
 }
 
-impl<F, D> HandlerFuture<F, D> {
+impl<F: Future, D> HandlerFuture<F, D> {
     /// For unit tests: returns the future of the handler itself, which has the return type that the
     /// handler declares. That future ignores the idempotency key of the request.
     ///
     /// # Panics
     ///
     /// If this `HandlerFuture` was polled before.
-    #[expect(clippy::panic, reason = "documented, and only for tests")]
-    pub fn into_inner(self) -> F {
-        match self.state {
-            State::Plain { handler }
-            | State::Ready {
-                handler: Some(handler),
-                ..
-            } => handler,
-            _ => panic!(
-                "`HandlerFuture::into_inner` was called too late: call it before you poll the \
-                 `HandlerFuture`"
-            ),
-        }
+    #[expect(clippy::expect_used, reason = "documented, and only for tests")]
+    #[must_use]
+    pub fn into_inner(self) -> Pin<Box<F>> {
+        let (_, handler) = self.ready.expect(
+            "`HandlerFuture::into_inner` was called too late: call it before you poll the \
+             `HandlerFuture`",
+        );
+        handler.future
     }
 
-    /// `make` is a closure that calls the handler. It contains all arguments except the last one,
-    /// which it gets here. The second argument of `make` is true if the request may have a key.
-    /// Then `make` also reads the values of the options `subject`, `key` and `compare`.
+    /// `call` is a closure that calls the handler. It contains all arguments except the last one,
+    /// which it gets here. The second argument of `call` is true if the request may have a key.
+    /// Then `call` also reads the values of the options `subject`, `key` and `compare`.
     #[doc(hidden)]
     pub fn new<L, const K: bool>(
         options: &Options<'_>,
         last: Idempotent<L, K>,
-        make: impl FnOnce(L, bool) -> (FromArguments, F),
+        call: impl FnOnce(L, bool) -> HandlerCall<F>,
     ) -> Self {
-        Self::transactional(options, last, |last, is_keyed| {
-            let (values, handler) = make(last, is_keyed);
-            (values, None, handler)
-        })
-    }
-
-    /// Like [`new`](Self::new), for a handler in a transaction. `make` also returns the
-    /// transaction, which must begin before the handler runs. In a unit test it returns `None`,
-    /// because the test has begun the transaction itself.
-    #[doc(hidden)]
-    pub fn transactional<L, const K: bool>(
-        options: &Options<'_>,
-        last: Idempotent<L, K>,
-        make: impl FnOnce(L, bool) -> (FromArguments, Option<TransactionContext>, F),
-    ) -> Self {
-        let is_keyed = matches!(last.key, Key::Present(_));
-        // `make` is called in only one place of the code, because a debug build reserves memory for
-        // the handler's future at each such place.
-        let (values, context, handler) = make(last.inner, is_keyed);
-        let start = Start::new(options, last.key, values, context);
-        let state = match start.unwrap_or_else(|rejected| Some(Start::Rejected(Box::new(rejected))))
-        {
-            None => State::Plain { handler },
-            start => State::Ready {
-                start,
-                handler: Some(handler),
-            },
+        let call = call(last.inner, matches!(last.key, Key::Present(_)));
+        let start = Start::new(options, last.key, call.values, call.transaction)
+            .unwrap_or_else(|rejected| Start::Rejected(Box::new(rejected)));
+        let handler = Handler {
+            id: options.handler_id(),
+            future: call.future,
+            is_error_without_status: call.is_error_without_status,
         };
         Self {
-            state,
+            ready: Some((start, handler)),
+            running: None,
             marker: PhantomData,
         }
     }
 }
 
 impl Start {
-    /// Returns `None` if the handler needs neither a claim nor a transaction, and an error response
-    /// if it must not run.
+    /// Returns an error response if the handler must not run.
     fn new(
         options: &Options<'_>,
         key: Key,
         values: FromArguments,
         context: Option<TransactionContext>,
-    ) -> Result<Option<Self>, Response> {
+    ) -> Result<Self, Response> {
         let FromArguments {
             subject,
             key: argument,
@@ -240,9 +239,8 @@ impl Start {
             });
         }
         let Some(mut keyed) = key.resolve(options, argument, compared)? else {
-            return Ok(context.map(|context| Self::Transaction {
+            return Ok(context.map_or(Self::Plain, |context| Self::Transaction {
                 context,
-                handler_name: options.handler,
                 verdict_rule: options.verdict.clone(),
             }));
         };
@@ -255,7 +253,7 @@ impl Start {
             None => Arc::new(StoreClaim),
         };
         let request = keyed.identify(options, subject.as_ref(), holder)?;
-        Ok(Some(Self::Keyed { request, keyed }))
+        Ok(Self::Keyed { request, keyed })
     }
 }
 
@@ -292,10 +290,21 @@ impl Key {
                 if is_required(Some(&keyed.runtime)) {
                     return Err(Problem::ArgumentKeyMissing.response(Some(&keyed.runtime)));
                 }
+                let warnings = &keyed.runtime.warnings;
+                warnings.log_once(options.handler_id(), &Warning::ArgumentKeyMissing);
                 Some(keyed.context)
             }
-            Self::Absent { runtime, context } => {
+            Self::Absent {
+                runtime,
+                context,
+                other_header,
+            } => {
                 let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
+                if let (Some(runtime), Some(sent)) = (runtime, other_header) {
+                    let expected = runtime.settings.header.clone();
+                    let warning = Warning::OtherKeyHeader { sent, expected };
+                    runtime.warnings.log_once(options.handler_id(), &warning);
+                }
                 if is_required(runtime) {
                     return Err(Problem::KeyMissing.response(runtime));
                 }
@@ -332,56 +341,80 @@ where
 {
     type Output = HandlerResponse<F::Output, D>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.poll_response(cx).map(HandlerResponse::new)
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some((start, handler)) = self.ready.take() {
+            self.running = Some(match start {
+                Start::Plain => Running::Plain(handler.future),
+                Start::Keyed { request, keyed } => {
+                    let run = async |request: Arc<_>, lease, keyed| {
+                        finish(&request, lease, keyed, handler.run().await).await
+                    };
+                    Running::Guarded(run_with_key(request, keyed, || None, run).boxed())
+                }
+                Start::Transaction {
+                    context,
+                    verdict_rule,
+                } => Running::Guarded(run_without_key(context, verdict_rule, handler).boxed()),
+                Start::Rejected(response) => return Poll::Ready(HandlerResponse::new(*response)),
+            });
+        }
+        #[expect(clippy::expect_used, reason = "as an `async fn` does")]
+        let running = self
+            .running
+            .as_mut()
+            .expect("`HandlerFuture` was polled after it had completed");
+        let response = match running {
+            Running::Plain(handler) => {
+                without_release(ready!(handler.poll_unpin(cx)).into_response())
+            }
+            Running::Guarded(response) => ready!(response.poll_unpin(cx)),
+        };
+        Poll::Ready(HandlerResponse::new(response))
     }
 }
 
-impl<F, D> HandlerFuture<F, D>
-where
-    F: Future<Output: IntoResponse> + Send + 'static,
-{
-    fn poll_response(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Response> {
-        let mut state = self.project().state;
-        loop {
-            let (start, handler) = match state.as_mut().project() {
-                Projected::Plain { handler } => {
-                    return handler
-                        .poll(cx)
-                        .map(IntoResponse::into_response)
-                        .map(without_release);
-                }
-                Projected::Running { response } => return response.as_mut().poll(cx),
-                Projected::Ready { start, handler } => (start.take(), handler.take()),
-            };
-            #[expect(clippy::panic, reason = "as an `async fn` does")]
-            let (Some(start), Some(handler)) = (start, handler) else {
-                panic!("`HandlerFuture` was polled after it had completed");
-            };
-            let response: BoxFuture<'static, Response> = match start {
-                Start::Keyed { request, keyed } => Box::pin(run_with_key(
-                    request,
-                    keyed,
-                    || None,
-                    async |request, lease, keyed| {
-                        let response = handler.await.into_response();
-                        finish(&request, lease, keyed, response).await
-                    },
-                )),
-                Start::Transaction {
-                    context,
-                    handler_name,
-                    verdict_rule,
-                } => Box::pin(run_without_key(
-                    context,
-                    handler_name,
-                    verdict_rule,
-                    handler,
-                )),
-                Start::Rejected(response) => return Poll::Ready(*response),
-            };
-            state.set(State::Running { response });
+impl<F: Future<Output: IntoResponse>> Handler<F> {
+    async fn run(self) -> Returned {
+        let output = self.future.await;
+        let is_error_without_status = (self.is_error_without_status)(&output);
+        let (parts, body) = output.into_response().into_parts();
+        Returned {
+            handler: self.id,
+            is_error_without_status,
+            parts,
+            body,
         }
+    }
+}
+
+/// What a handler has returned.
+struct Returned {
+    handler: HandlerId,
+    is_error_without_status: bool,
+    parts: Parts,
+    body: Body,
+}
+
+impl Returned {
+    /// Decides whether the response is stored, and whether a transaction of the library commits.
+    fn verdict(&self, rule: &VerdictRule, runtime: &Runtime, has_transaction: bool) -> Verdict {
+        let verdict = rule.verdict(runtime, &self.parts);
+        if verdict != Verdict::Store {
+            return verdict;
+        }
+        let warn = |warning| runtime.warnings.log_once(self.handler, &warning);
+        // Axum gives the status 200 to an error such as a `String`. Any other status was chosen.
+        if self.is_error_without_status
+            && self.parts.status == StatusCode::OK
+            && self.parts.extensions.get::<Verdict>().is_none()
+        {
+            warn(Warning::ErrorWithoutStatus);
+            return Verdict::Release;
+        }
+        if has_transaction && self.parts.status.is_server_error() {
+            warn(Warning::ServerErrorCommitted);
+        }
+        Verdict::Store
     }
 }
 
@@ -435,8 +468,11 @@ where
                 runtime: Arc::clone(&keyed.runtime),
                 verdict_rule: keyed.verdict_rule.clone(),
             }));
+            let running = keyed
+                .finishing_layers
+                .begin_handler(request.policy.handler, &request.engine);
             let run = async move {
-                let _guards = (attached, span);
+                let _guards = (attached, span, running);
                 run(request, lease, keyed).await
             };
             // From here on, the request finishes even if its client disconnects.
@@ -465,14 +501,17 @@ async fn finish(
     request: &engine::Request,
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
-    mut response: Response,
+    mut returned: Returned,
 ) -> Response {
     let runtime = &*keyed.runtime;
-    let verdict_rule = &keyed.verdict_rule;
     let metrics = keyed.metrics;
-    remove_own_headers(response.headers_mut(), &runtime.settings);
-    let (mut parts, body) = response.into_parts();
-    let verdict = match catch_unwind(AssertUnwindSafe(|| verdict_rule.verdict(runtime, &parts))) {
+    remove_own_headers(&mut returned.parts.headers, &runtime.settings);
+    let decide = || returned.verdict(&keyed.verdict_rule, runtime, request.holder.is_atomic());
+    let verdict = catch_unwind(AssertUnwindSafe(decide));
+    let Returned {
+        mut parts, body, ..
+    } = returned;
+    let verdict = match verdict {
         _ if keyed.context.is_guarded_twice() => Verdict::Release,
         Ok(verdict) => verdict,
         Err(panic) => {
@@ -512,14 +551,15 @@ async fn run_without_key<F>(
     TransactionContext {
         runtime,
         transaction,
+        finishing_layers,
     }: TransactionContext,
-    name: &'static str,
     verdict_rule: VerdictRule,
-    handler: F,
+    handler: Handler<F>,
 ) -> Response
 where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
+    let name = handler.id.name;
     let token = runtime.engine.uncounted_runs.token();
     if let Err(error) = transaction.begin().await {
         transaction::report_failure(None, name, &error);
@@ -530,10 +570,11 @@ where
             None,
         );
     }
+    let running = finishing_layers.begin_handler(name, &runtime.engine);
     let run = async move {
-        let _token = token;
-        let (parts, body) = handler.await.into_response().into_parts();
-        if verdict_rule.verdict(&runtime, &parts) == Verdict::Release {
+        let _guards = (token, running);
+        let returned = handler.run().await;
+        if returned.verdict(&verdict_rule, &runtime, true) == Verdict::Release {
             transaction.roll_back().await;
         } else if let Err(error) = transaction.commit().await {
             // A 503 asks for a retry, which has no key and would write everything again. This is
@@ -545,7 +586,7 @@ where
             transaction::report_failure(None, name, &error);
             return reject(rejection, &runtime, RouteMetrics::unknown(), None);
         }
-        without_release(Response::from_parts(parts, body))
+        without_release(Response::from_parts(returned.parts, returned.body))
     };
     Detached::new(run).await
 }

@@ -8,6 +8,7 @@ use sqlx::Database;
 
 use super::{
     Idempotent, TransactionContext,
+    finish_request::FinishingLayers,
     problem::{Problem, no_runtime},
     upload::UploadTimeout,
 };
@@ -90,6 +91,7 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
         let context = Some(TransactionContext {
             runtime: Arc::clone(runtime),
             transaction: Arc::clone(&transaction) as _,
+            finishing_layers: FinishingLayers::of(&parts.extensions),
         });
         let make_tx = Box::new(move || transaction.tx());
         let upload_timeout = UploadTimeout(runtime.settings.upload_timeout);

@@ -18,7 +18,12 @@ pub enum VerdictRule {
     /// `#[idempotent]`, which sees the response of the handler itself.
     Attribute(Option<fn(&Parts) -> Verdict>),
     /// The layer, which may also see the response of another layer.
-    Layer(Option<Arc<VerdictFn>>),
+    Layer {
+        /// The option `verdict`.
+        function: Option<Arc<VerdictFn>>,
+        /// The option `own_transaction`.
+        has_own_transaction: bool,
+    },
 }
 
 impl VerdictRule {
@@ -29,17 +34,29 @@ impl VerdictRule {
         }
         match self {
             Self::Attribute(Some(verdict)) => verdict(response),
-            Self::Layer(Some(verdict)) => verdict(response),
-            // A timeout below the layer may have cancelled the handler. The function of the runtime
-            // would take it for an ordinary error, and free the key.
-            _ if self.is_layer() && is_timeout(response.status) => Verdict::OutcomeUnknown,
+            Self::Layer {
+                function: Some(verdict),
+                ..
+            } => verdict(response),
+            // A timeout below the layer may have cancelled the handler. With its own transaction, the
+            // release finds out whether it has committed.
+            Self::Layer {
+                has_own_transaction: true,
+                ..
+            } if is_timeout(response.status) => match runtime.verdict(response) {
+                Verdict::Store => Verdict::Release,
+                verdict => verdict,
+            },
+            // The function of the runtime would take this timeout for an ordinary error, and free
+            // the key.
+            Self::Layer { .. } if is_timeout(response.status) => Verdict::OutcomeUnknown,
             _ => runtime.verdict(response),
         }
     }
 
     /// Below the layer, the extractors of the handler run after the claim.
     pub(super) fn is_layer(&self) -> bool {
-        matches!(self, Self::Layer(_))
+        matches!(self, Self::Layer { .. })
     }
 }
 

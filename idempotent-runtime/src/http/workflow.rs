@@ -17,7 +17,7 @@ use super::{
     problem::Problem,
     replay::replay,
     request::KeyedRequest,
-    run::{FromArguments, HandlerResponse, run_with_key, without_release},
+    run::{FromArguments, HandlerCall, HandlerResponse, run_with_key, without_release},
 };
 use crate::{
     engine::{Lease, Rejection, Request},
@@ -33,9 +33,14 @@ use crate::{
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct WorkflowFuture<F, D = RequiredKey> {
     /// `None` after the first poll.
-    ready: Option<Box<(Result<WorkflowRequest, Response>, F)>>,
+    ready: Option<Ready<F>>,
     running: Option<BoxFuture<'static, Response>>,
     marker: PhantomData<fn() -> D>,
+}
+
+struct Ready<F> {
+    start: Result<WorkflowRequest, Response>,
+    handler: Pin<Box<F>>,
 }
 
 struct WorkflowRequest {
@@ -44,7 +49,7 @@ struct WorkflowRequest {
     attempt: Arc<Attempt>,
 }
 
-impl<F, D> WorkflowFuture<F, D> {
+impl<F: Future, D> WorkflowFuture<F, D> {
     /// For unit tests: returns the future of the handler itself, which returns the workflow and
     /// does not run it.
     ///
@@ -53,12 +58,12 @@ impl<F, D> WorkflowFuture<F, D> {
     /// If this `WorkflowFuture` was polled before.
     #[expect(clippy::expect_used, reason = "documented, and only for tests")]
     #[must_use]
-    pub fn into_inner(self) -> F {
+    pub fn into_inner(self) -> Pin<Box<F>> {
         let ready = self.ready.expect(
             "`WorkflowFuture::into_inner` was called too late: call it before you poll the \
              `WorkflowFuture`",
         );
-        ready.1
+        ready.handler
     }
 
     /// See [`HandlerFuture::new`](super::HandlerFuture::new).
@@ -66,14 +71,14 @@ impl<F, D> WorkflowFuture<F, D> {
     pub fn new<L, const K: bool>(
         options: &Options<'_>,
         last: Idempotent<L, K>,
-        make: impl FnOnce(L, bool) -> (FromArguments, F),
+        call: impl FnOnce(L, bool) -> HandlerCall<F>,
     ) -> Self {
-        let (values, handler) = make(last.inner, matches!(last.key, Key::Present(_)));
+        let call = call(last.inner, matches!(last.key, Key::Present(_)));
         Self {
-            ready: Some(Box::new((
-                WorkflowRequest::new(options, last.key, values),
-                handler,
-            ))),
+            ready: Some(Ready {
+                start: WorkflowRequest::new(options, last.key, call.values),
+                handler: call.future,
+            }),
             running: None,
             marker: PhantomData,
         }
@@ -87,8 +92,7 @@ where
     type Output = HandlerResponse<<F::Output as IntoWorkflow>::Response, WithWorkflow<D>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(ready) = self.ready.take() {
-            let (start, handler) = *ready;
+        if let Some(Ready { start, handler }) = self.ready.take() {
             match start.and_then(WorkflowRequest::require::<<F::Output as IntoWorkflow>::Workflow>)
             {
                 Ok(WorkflowRequest {

@@ -236,7 +236,13 @@ impl Caller {
             }
             if let Some((part, caller)) = self.find(source, parts)? {
                 scope.caller(part, &caller);
-                return Ok(Identity::Known);
+                let ignores_subject = !matches!(part, Part::Subject)
+                    && parts.extensions.get().and_then(by_name).is_some();
+                return Ok(if ignores_subject {
+                    Identity::SubjectIgnored
+                } else {
+                    Identity::Known
+                });
             }
         }
         let reasons = self
@@ -256,11 +262,6 @@ impl Caller {
         source: &Source,
         parts: &'a Parts,
     ) -> Result<Option<CallerName<'a>>, Response> {
-        let by_name = |subject: &Subject| {
-            // Only the option `subject` knows the type, and can tell JSON `null` from a string.
-            let name = subject.name().filter(|name| *name != "null")?;
-            Some((Part::Subject, name.as_bytes().to_vec().into()))
-        };
         Ok(match source {
             Source::Subject => parts.extensions.get().and_then(by_name),
             Source::Function(resolve) => resolve(parts)?.as_ref().and_then(by_name),
@@ -315,6 +316,8 @@ impl Caller {
 /// Whether the caller of a request is known.
 pub(crate) enum Identity {
     Known,
+    /// The caller is known, but not by the [`Subject`] that the request has.
+    SubjectIgnored,
     /// The caller is unknown, for this reason.
     Unknown(String),
     /// The request has this header more than once.
@@ -340,6 +343,12 @@ impl fmt::Debug for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Caller").finish_non_exhaustive()
     }
+}
+
+fn by_name(subject: &Subject) -> Option<CallerName<'static>> {
+    // Only the option `subject` knows the type, and can tell JSON `null` from a string.
+    let name = subject.name().filter(|name| *name != "null")?;
+    Some((Part::Subject, name.as_bytes().to_vec().into()))
 }
 
 /// The credentials of `Authorization: Bearer` or `Basic`.

@@ -103,10 +103,15 @@ impl DistributedLock for InProcessLock {
         WARNING.call_once(|| {
             tracing::warn!(
                 "`InProcessLock` works within this process only: if several replicas serve the \
-                 same keys, use a lock that they share, such as `RedisLock`"
+                 same keys, use a lock that they share, such as `RedisLock`. A `LockedStore` then \
+                 needs a shared cache too"
             );
         });
         Ok(acquire(self.get(key), wait).await)
+    }
+
+    fn is_shared(&self) -> bool {
+        false
     }
 }
 

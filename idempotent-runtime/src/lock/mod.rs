@@ -80,6 +80,12 @@ pub trait DistributedLock: Send + Sync + 'static {
         wait: Duration,
     ) -> Result<Option<Box<dyn LockGuard>>, StoreError>;
 
+    /// True if all replicas of a service get the same locks. Default: `true`. A
+    /// [`LockedStore`](crate::store::LockedStore) warns at start-up if its lock is not shared.
+    fn is_shared(&self) -> bool {
+        true
+    }
+
     /// Checks whether the lock works again after a failure. A lock with a network connection can
     /// open a new connection here. By default, this takes the lock of the key `probe` for a moment.
     ///
@@ -94,6 +100,9 @@ pub trait DistributedLock: Send + Sync + 'static {
 }
 
 /// A lock that is held. Dropping the guard releases the lock.
+///
+/// A [`LockedStore`](crate::store::LockedStore) only drops its guards, and never calls
+/// [`release`](Self::release). So your own guard must release its lock in `Drop` too.
 #[must_use = "the lock is released as soon as its guard is dropped"]
 #[async_trait]
 pub trait LockGuard: Send + Sync {

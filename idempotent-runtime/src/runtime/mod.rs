@@ -31,7 +31,7 @@ use crate::{
     protocol::Protocol,
     settings::Settings,
     store::{Encryption, MemoryStore, Store},
-    telemetry::metrics,
+    telemetry::{metrics, warnings::Warnings},
     verdict::Verdict,
 };
 
@@ -77,6 +77,7 @@ pub(crate) struct Runtime {
     verdict: Option<Box<VerdictFn>>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) workflows: Arc<Registry>,
+    pub(crate) warnings: Warnings,
 }
 
 impl IdempotencyRuntime {
@@ -208,17 +209,18 @@ impl IdempotencyRuntime {
         self.inner.engine.health().await
     }
 
-    /// Waits for all handlers of requests with a key or in a transaction. Then waits until the
-    /// store has accepted their results. Call this at shutdown, after the server has stopped
-    /// accepting requests.
+    /// Waits for all handlers of requests with a key or in a transaction, and for their middleware
+    /// below a [`FinishRequestLayer`](crate::FinishRequestLayer). Then waits until the store has
+    /// accepted their results. Call this at shutdown, after the server has stopped accepting
+    /// requests.
     ///
     /// This also stops the worker for good. Each of its attempts stores the result of its running
     /// step, and leaves the rest to another replica or to the next start.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::StillRunning`] if this takes longer than `timeout`. The message says how many
-    /// requests are left.
+    /// [`ErrorKind::StillRunning`] if this takes longer than `timeout`. The message says how
+    /// much work is left.
     ///
     /// ```
     /// # async fn shut_down(runtime: idempotent_runtime::IdempotencyRuntime, app: axum::Router)
@@ -238,8 +240,8 @@ impl IdempotencyRuntime {
             Error::new(
                 ErrorKind::StillRunning,
                 format!(
-                    "after {timeout:?}, {running} handlers are still running or their results are \
-                     not stored"
+                    "after {timeout:?}, {running} handlers, layers or writes to the store have not \
+                     finished"
                 ),
             )
         })
@@ -365,8 +367,9 @@ impl RuntimeBuilder {
     /// Decides which responses are stored, so that a retry gets them again. Default: every 2xx.
     ///
     /// Use this if a status such as 402 is a final result. The option `verdict` of a handler or a
-    /// layer replaces this function, and so does a [`Verdict`] in the response. The function is not
-    /// called for a 408 or 504 below an [`IdempotencyLayer`](crate::IdempotencyLayer).
+    /// layer replaces this function, and so does a [`Verdict`] in the response. The function
+    /// cannot store an `Err` without a status, nor a 408 or 504 below an
+    /// [`IdempotencyLayer`](crate::IdempotencyLayer).
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict};
@@ -486,6 +489,7 @@ impl RuntimeBuilder {
         } else {
             self.settings.warn_of_short_leases();
         }
+        store.warn_at_start();
         metrics::describe();
         let has_workflows = !self.workflows.is_empty();
         let engine = Engine::new(
@@ -515,6 +519,7 @@ impl RuntimeBuilder {
                 verdict: self.verdict,
                 engine,
                 workflows,
+                warnings: Warnings::default(),
                 settings: self.settings,
             }),
         }

@@ -183,7 +183,9 @@ settings! {
         lease: Duration = 30 * SECOND, SECOND..=HOUR => LEASE_BOUNDS;
 
         /// How long a duplicate waits for the first request with the same key. Then it gets a 409.
-        /// While 1,000 duplicates wait for one key, further ones get the 409 at once.
+        /// While 1,000 duplicates wait for one key, further ones get the 409 at once. Unless you
+        /// choose a value here, a handler with the option `own_transaction` waits for 11 s, which is
+        /// longer than its lease.
         wait: Duration = 5 * SECOND, Duration::ZERO..=MINUTE => WAIT_BOUNDS;
 
         /// How long a request waits until the store has answered one command. If the process was

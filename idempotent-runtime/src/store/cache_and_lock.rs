@@ -36,8 +36,8 @@ const MIN_EXPIRY: Duration = Duration::from_millis(1);
 
 /// A cache in which a [`LockedStore`] keeps claims and records.
 ///
-/// Implement [`get`](Self::get), [`set`](Self::set) and [`remove`](Self::remove) as `async fn`. The
-/// other methods have defaults.
+/// Implement [`get`](Self::get), [`set`](Self::set) and [`remove`](Self::remove) as `async fn`. If all
+/// replicas share the cache, also implement [`is_shared`](Self::is_shared).
 ///
 /// The cache must keep each value until its expiry, even if the cache is full. Otherwise requests
 /// run a second time.
@@ -75,6 +75,12 @@ pub trait Cache: Send + Sync + 'static {
     /// it must not remove the value any more, because this could remove a newer value.
     fn remove(&self, key: &str) -> impl Future<Output = Result<(), StoreError>> + Send;
 
+    /// True if all replicas of a service read and write the same values. Default: `false`, so a
+    /// [`LockedStore`] warns at start-up. A cache that keeps copies in each process is not shared.
+    fn is_shared(&self) -> bool {
+        false
+    }
+
     /// The lock that a [`LockedStore`] holds while it changes a value in this cache. All replicas
     /// that use the cache must share the lock. The default is `None`: then set a lock with
     /// [`LockedStore::lock`].
@@ -100,8 +106,15 @@ pub trait Cache: Send + Sync + 'static {
 /// compares and writes a value, because a lock for the whole run could be lost during the run.
 ///
 /// Set the lock with [`lock`](Self::lock). Otherwise the store uses
-/// [the lock of the cache](Cache::lock). If the cache has none, the store uses a [`StripedLock`]
-/// and logs a warning, because other replicas do not share such a lock.
+/// [the lock of the cache](Cache::lock). If the cache has none, the store uses a [`StripedLock`].
+///
+/// **Replicas must share both the cache and the lock.** With separate caches, a retry on another
+/// replica runs again. With separate locks, two concurrent duplicates both run. So the runtime logs a
+/// warning at start-up, unless [the cache](Cache::is_shared) and
+/// [the lock](DistributedLock::is_shared) both say that they are shared.
+///
+/// This store has no namespace. If two services use one cache, let your [`Cache`] put the name of the
+/// service before each key. Otherwise one service can skip a webhook that the other has handled.
 ///
 /// A lock can expire before its owner has written, for example if a server or this process hangs
 /// for ten seconds. Then two requests with the same key can run. Use another store if that must not
@@ -156,13 +169,13 @@ pub trait Cache: Send + Sync + 'static {
 /// ```
 /// use idempotent_runtime::{
 ///     Caller, Error, IdempotencyRuntime,
-///     lock::InProcessLock,
+///     lock::StripedLock,
 ///     store::{Cache, LockedStore},
 /// };
 ///
 /// fn runtime(cache: impl Cache) -> Result<IdempotencyRuntime, Error> {
-///     // With several replicas, use a lock that all of them share.
-///     let store = LockedStore::new(cache).lock(InProcessLock::new());
+///     // This protects one process. Several replicas must share both the cache and the lock.
+///     let store = LockedStore::new(cache).lock(StripedLock::new());
 ///     IdempotencyRuntime::builder(Caller::subject())
 ///         .store(store)
 ///         .build()
@@ -170,15 +183,19 @@ pub trait Cache: Send + Sync + 'static {
 /// ```
 pub struct LockedStore<C> {
     cache: Arc<C>,
-    lock: Option<Arc<dyn DistributedLock>>,
+    lock: Arc<dyn DistributedLock>,
 }
 
 impl<C: Cache> LockedStore<C> {
     /// Creates a store that uses this cache and [its lock](Cache::lock).
     pub fn new(cache: C) -> Self {
+        // Two stores in one process may use the same cache.
+        static PROCESS_LOCK: Lazy<StripedLock> = Lazy::new(StripedLock::new);
         RouteMetrics::unknown().begin_failures(&["read", "write", "lock"]);
         Self {
-            lock: cache.lock(),
+            lock: cache
+                .lock()
+                .unwrap_or_else(|| Arc::new(PROCESS_LOCK.clone())),
             cache: Arc::new(cache),
         }
     }
@@ -188,24 +205,13 @@ impl<C: Cache> LockedStore<C> {
     #[must_use]
     pub fn lock(self, lock: impl DistributedLock) -> Self {
         Self {
-            lock: Some(Arc::new(lock)),
+            lock: Arc::new(lock),
             ..self
         }
     }
 
     async fn acquire(&self, key: &str) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
-        static PROCESS_LOCK: Lazy<StripedLock> = Lazy::new(|| {
-            tracing::warn!(
-                "a `LockedStore` without a lock protects only one process: if there are several \
-                 replicas, add a lock that they share, such as `RedisLock`"
-            );
-            StripedLock::new()
-        });
-        let lock = match &self.lock {
-            Some(lock) => &**lock,
-            None => &*PROCESS_LOCK,
-        };
-        let acquired = lock.try_acquire(key, LOCK_TTL, LOCK_INTERVAL);
+        let acquired = self.lock.try_acquire(key, LOCK_TTL, LOCK_INTERVAL);
         counted(
             "lock",
             "the lock has failed, so the key could not be locked",
@@ -339,19 +345,31 @@ impl<C: Cache> Store for LockedStore<C> {
             .probe()
             .await
             .map_err(|error| error.with_message("the cache does not work"))?;
-        if let Some(lock) = &self.lock {
-            // The lock may use another server than the cache.
-            store::probe::mark_readable();
-            lock.probe()
-                .await
-                .map_err(|error| error.with_message("the lock does not work"))?;
-        }
-        Ok(())
+        // The lock may use another server than the cache.
+        store::probe::mark_readable();
+        self.lock
+            .probe()
+            .await
+            .map_err(|error| error.with_message("the lock does not work"))
     }
 
     /// A claim needs several round trips, to the lock and to the cache.
     fn timeout(&self) -> Duration {
         Duration::from_secs(1)
+    }
+
+    fn warn_at_start(&self) {
+        let unshared = match (self.cache.is_shared(), self.lock.is_shared()) {
+            (true, true) => return,
+            (false, true) => "its cache, so a retry on another replica runs again",
+            (true, false) => "its lock, so duplicates on two replicas can both run",
+            (false, false) => "its cache or its lock, so a retry on another replica runs again",
+        };
+        tracing::warn!(
+            "a `LockedStore` protects only one process, because other replicas do not share \
+             {unshared}: use a shared cache and a shared lock, such as a `RedisCache` with its own \
+             lock. If your cache is shared, return true from `Cache::is_shared`"
+        );
     }
 }
 
@@ -359,7 +377,7 @@ impl<C> Clone for LockedStore<C> {
     fn clone(&self) -> Self {
         Self {
             cache: Arc::clone(&self.cache),
-            lock: self.lock.clone(),
+            lock: Arc::clone(&self.lock),
         }
     }
 }

@@ -365,6 +365,15 @@ pub trait Store: Any + Send + Sync {
     fn timeout(&self) -> Duration {
         self.inner().map_or(Duration::ZERO, Store::timeout)
     }
+
+    /// Logs a warning if the store is set up so that it may not protect all requests. The runtime
+    /// calls this once, when it is built. This method is [unstable].
+    #[doc(hidden)]
+    fn warn_at_start(&self) {
+        if let Some(inner) = self.inner() {
+            inner.warn_at_start();
+        }
+    }
 }
 
 /// Like [`Store::journals`], for a command that needs them.
@@ -427,6 +436,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn timeout(&self) -> Duration {
         (**self).timeout()
+    }
+
+    fn warn_at_start(&self) {
+        (**self).warn_at_start();
     }
 }
 

@@ -275,7 +275,7 @@ macro_rules! handlers {
         }
     )*};
 }
-handlers!(order: NewOrder = "all", number: u32 = 7);
+handlers!(order: NewOrder = String::from("all"), number: u32 = 3 + 4);
 
 macro_rules! whole {
     ($item:item) => {

@@ -44,7 +44,7 @@ mod user_names {
     }
 
     #[::idempotent_runtime::idempotent(
-        subject = 7,
+        subject = 3 + 4,
         name = "n",
         retention = "2h",
         wait = "1s",

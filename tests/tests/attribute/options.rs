@@ -71,7 +71,7 @@ async fn subjects() {
     ) -> String {
         (n + step).to_string()
     }
-    #[idempotent(subject = "everybody")]
+    #[idempotent(subject = String::from("everybody"))]
     async fn constant(_: User) -> &'static str {
         "constant"
     }
@@ -300,4 +300,31 @@ async fn all_options_at_once() {
     let post = Post::json("/h", r#"{"n":1}"#);
     assert_eq!(post.send(&router, Some("all")).await.status, 201);
     assert!(post.send(&router, Some("all")).await.replayed);
+}
+
+#[tokio::test]
+async fn values_that_use_no_argument_on_purpose() {
+    tokio::task_local!(static TENANT: u32);
+    const SENDER: &str = "stripe";
+    #[idempotent(subject = TENANT.get(), compare = ())]
+    async fn task_local() {}
+    #[idempotent(key = stripe.n, subject = "stripe")]
+    async fn like_an_argument(Json(stripe): Json<Order>) {}
+    #[idempotent(subject = "stripe.com", key = event.n)]
+    async fn with_a_dot(Json(event): Json<Order>) {}
+    #[idempotent(key = format!("order-{n}"), subject = SENDER)]
+    async fn constant(Json(Order { n, .. }): Json<Order>) {}
+    for route in [
+        post(task_local),
+        post(like_an_argument),
+        post(with_a_dot),
+        post(constant),
+    ] {
+        let router = protected(Router::new().route("/", route));
+        let post = Post::json("/", r#"{"n":1}"#);
+        for is_replay in [false, true] {
+            let answer = TENANT.scope(7, post.send(&router, Some("k"))).await;
+            assert_eq!((answer.status, answer.replayed), (200, is_replay));
+        }
+    }
 }

@@ -279,7 +279,9 @@ async fn the_named_part_of_an_opaque_result_is_still_coerced() {
         }
         Ok((Verdict::Store, Redirect::to("/")))
     }
-    answers!(h, "" => 200 "small");
+    let router = protected(Router::new().route("/h", post(h)));
+    let error = Post::json("/h", "").send(&router, Some("coerced")).await;
+    assert_eq!(error.body, "small");
     answers!(h, "7" => 303 "");
 }
 

@@ -81,7 +81,7 @@ async fn generic_handlers() {
     async fn any<W: Workflow>(Json(workflow): Json<W>) -> W {
         workflow
     }
-    #[idempotent(workflow, subject = "customer")]
+    #[idempotent(workflow, subject = String::from("customer"))]
     async fn converted<T, E>(Json(body): Json<T>) -> Result<Double, E>
     where
         T: DeserializeOwned + Into<u32>,

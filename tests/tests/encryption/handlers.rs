@@ -100,19 +100,19 @@ impl Workflow for Order {
     }
 }
 
-#[idempotent(subject = SUBJECT)]
+#[idempotent(subject = String::from(SUBJECT))]
 async fn plain(State(effects): State<Effects>, body: String) -> Response {
     effects.respond(&body).await
 }
 
-#[idempotent(workflow, subject = SUBJECT)]
+#[idempotent(workflow, subject = String::from(SUBJECT))]
 async fn order(body: String) -> Order {
     Order::new(&body)
 }
 
 macro_rules! transaction_handler {
     ($name:ident, $db:ident) => {
-        #[idempotent(transaction, subject = SUBJECT)]
+        #[idempotent(transaction, subject = String::from(SUBJECT))]
         async fn $name(State(effects): State<Effects>, mut tx: Tx<$db>, body: String) -> Response {
             let mut statements = ["COMMIT", "ROLLBACK"].into_iter();
             if let Some(statement) = statements.find(|sql| body.contains(sql)) {
@@ -126,7 +126,7 @@ macro_rules! transaction_handler {
 transaction_handler!(postgres, Postgres);
 transaction_handler!(sqlite, Sqlite);
 
-#[idempotent(own_transaction, subject = SUBJECT)]
+#[idempotent(own_transaction, subject = String::from(SUBJECT))]
 async fn own(
     State(effects): State<Effects>,
     Extension(pool): Extension<PgPool>,

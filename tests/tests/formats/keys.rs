@@ -36,7 +36,7 @@ struct Case {
 #[idempotent]
 async fn plain(_body: String) {}
 
-#[idempotent(name = "pay", subject = "alice")]
+#[idempotent(name = "pay", subject = String::from("alice"))]
 async fn named(_body: String) {}
 
 #[idempotent(ignore("/sentAt"))]

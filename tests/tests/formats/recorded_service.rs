@@ -89,7 +89,7 @@ impl Workflow for Payment {
     }
 }
 
-#[idempotent(workflow, subject = "alice")]
+#[idempotent(workflow, subject = String::from("alice"))]
 async fn pay(item: String) -> Payment {
     Payment { item, amount: 500 }
 }

@@ -1,6 +1,12 @@
 //! What a handler learns from its context.
 
-use axum::{Extension, Json, Router, body::Body, extract::Request, routing::post as on_post};
+use std::convert::Infallible;
+
+use axum::{
+    Extension, Json, Router, body::Body, extract::Request, http::Extensions,
+    routing::post as on_post,
+};
+use futures_util::future::join_all;
 use idempotent_runtime::{IdempotencyContext, IdempotencyKey, IdempotencyRuntime, idempotent};
 use idempotent_tests::http::{InMemory, keyed, post, send};
 use serde_json::{Value, json};
@@ -76,4 +82,37 @@ async fn a_request_that_is_passed_on_has_a_context_of_its_own() {
 #[idempotent]
 async fn pay_inner(context: IdempotencyContext) -> String {
     format!("{:?}", context.key().map(IdempotencyKey::as_str))
+}
+
+#[tokio::test]
+async fn requests_with_copies_of_the_same_extensions_have_their_own_contexts() {
+    #[idempotent]
+    async fn slow(context: IdempotencyContext, _body: String) -> String {
+        tokio::task::yield_now().await;
+        format!("{:?}", context.key().map(IdempotencyKey::as_str))
+    }
+    async fn batch(_context: IdempotencyContext, extensions: Extensions) -> Json<Vec<String>> {
+        let router = Router::new().route("/", on_post(slow));
+        let replies = [Some("a"), None, Some("b"), Some("c")].map(async |key| {
+            // The body arrives late, so that all requests are extracted before a handler begins.
+            let late = futures_util::stream::once(async {
+                tokio::task::yield_now().await;
+                Ok::<_, Infallible>("tea")
+            });
+            let mut request = keyed("/", key.unwrap_or_default(), Body::from_stream(late));
+            if key.is_none() {
+                request.headers_mut().remove("idempotency-key");
+            }
+            *request.extensions_mut() = extensions.clone();
+            send(&router, request).await.text()
+        });
+        Json(join_all(replies).await)
+    }
+    let app = InMemory::shared().on(Router::new().route("/batch", on_post(batch)));
+    let reply = send(&app, post("/batch").body(Body::empty()).unwrap()).await;
+    let keys: Vec<String> = serde_json::from_slice(&reply.body).unwrap();
+    assert_eq!(
+        keys,
+        [r#"Some("a")"#, "None", r#"Some("b")"#, r#"Some("c")"#]
+    );
 }

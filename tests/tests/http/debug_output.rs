@@ -37,7 +37,7 @@ impl Workflow for NewToken {
     }
 }
 
-#[idempotent(workflow, subject = "secret-subject")]
+#[idempotent(workflow, subject = String::from("secret-subject"))]
 async fn new_token(input: String) -> NewToken {
     NewToken(input)
 }

@@ -24,7 +24,7 @@ async fn credit(Extension(runs): Extension<Runs>, Path(id): Path<String>) -> Str
     runs.add().to_string()
 }
 
-#[idempotent(subject = "greedy")]
+#[idempotent(subject = String::from("greedy"))]
 async fn report(Extension(runtime): Extension<IdempotencyRuntime>, name: String) -> String {
     sleep(SECOND * 20).await;
     let work = pending::<Result<String, Infallible>>();

@@ -173,8 +173,8 @@ macro_rules! app_with {
         #[idempotent(key = $value, subject = "stripe", required)]
         async fn key(Json($body): Json<$type>) {}
 
-        #[idempotent(key = Some(1), subject = $value)]
-        async fn subject(Json($body): Json<$type>) {}
+        #[idempotent(key = method, subject = $value)]
+        async fn subject(method: axum::http::Method, Json($body): Json<$type>) {}
 
         let routes = Router::new()
             .route("/key", on_post(key))

@@ -116,13 +116,13 @@ fn allocations(runtime: &Runtime, app: &Router, path: &str) -> u64 {
 }
 
 #[test]
-fn without_a_key_the_attribute_allocates_nothing() {
+fn without_a_key_the_attribute_allocates_only_the_future_of_the_handler() {
     let runtime = Builder::new_current_thread().build().unwrap();
     let with_runtime = routes().layer(Extension(IdempotencyRuntime::in_memory(Caller::shared())));
     for app in [routes(), with_runtime] {
         let plain = allocations(&runtime, &app, "/plain");
         assert!(plain > 5, "{plain} allocations");
-        assert_eq!(allocations(&runtime, &app, "/guarded"), plain);
+        assert_eq!(allocations(&runtime, &app, "/guarded"), plain + 1);
     }
     drop(run_alone("setup::allocate_with_an_installed_runtime", &[]));
 }
@@ -135,5 +135,5 @@ fn allocate_with_an_installed_runtime() {
         .install()
         .unwrap();
     let plain = allocations(&runtime, &routes(), "/plain");
-    assert_eq!(allocations(&runtime, &routes(), "/guarded"), plain);
+    assert_eq!(allocations(&runtime, &routes(), "/guarded"), plain + 1);
 }

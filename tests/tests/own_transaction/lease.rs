@@ -64,6 +64,22 @@ async fn the_lease_is_that_of_the_option_or_of_chosen_settings_or_ten_seconds() 
 }
 
 #[tokio::test]
+async fn one_retry_outlasts_the_lease_of_a_dead_process_unless_a_wait_is_chosen() {
+    let mut shop = Shop::new().await;
+    shop.settings = Settings::default();
+    let patient = shop.good_replica().await;
+    let _first = Paused::start(&shop, pause_before_statement).await;
+    // Nobody renews a claim with another token.
+    shop.execute("UPDATE idempotency_records SET token = uuid_send(gen_random_uuid())")
+        .await;
+
+    shop.settings = Settings::default().wait(Duration::ZERO);
+    let rejected = shop.good_replica().await.order().await;
+    assert_eq!(rejected.problem(), "urn:idempotency:in-flight");
+    patient.order().await.assert_fresh(201);
+}
+
+#[tokio::test]
 async fn a_handler_of_25_seconds_runs_once_beside_duplicates_on_another_replica() {
     let (log, _guard) = Log::begin();
     let mut shop = Shop::new().await;

@@ -7,6 +7,7 @@
 )]
 
 mod outcome;
+mod surroundings;
 mod lost_claim;
 mod lease;
 mod open_statement;

@@ -223,7 +223,7 @@ async fn it_fails_beside_a_transaction_or_a_workflow() {
     async fn transactional(context: IdempotencyContext, _tx: Tx<Postgres>) -> Response {
         error_of(&context, ())
     }
-    #[idempotent(workflow, subject = "ada")]
+    #[idempotent(workflow, subject = String::from("ada"))]
     async fn with_workflow(context: IdempotencyContext) -> Result<Nothing, Response> {
         Err(error_of(&context, ()))
     }

@@ -363,7 +363,7 @@ impl Workflow for Report {
     }
 }
 
-#[idempotent(workflow, subject = "alice")]
+#[idempotent(workflow, subject = String::from("alice"))]
 async fn report() -> Report {
     Report
 }

@@ -4,13 +4,16 @@ use std::{error::Error as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use idempotent_runtime::{
-    lock::{DistributedLock, LockGuard},
+    Caller, IdempotencyRuntime,
+    lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
     store::{
-        Cache, LockedStore, Record, Store, StoreError, StoreErrorKind, Token,
+        Cache, Entry, LockedStore, Put, Record, StorageKey, Store, StoreError, StoreErrorKind,
+        Token,
         unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
 };
 use idempotent_tests::{
+    log::Log,
     service::Service,
     store::{Answer, Commands as _, HOUR, claim, key, record},
 };
@@ -237,7 +240,7 @@ async fn a_value_that_cannot_be_read_is_not_overwritten() {
     }
 }
 
-/// A cache that offers a lock, like `RedisCache`.
+/// A shared cache that offers a lock, like `RedisCache`.
 struct CacheWithLock(MapCache, FaultyLock);
 
 impl Cache for CacheWithLock {
@@ -251,6 +254,10 @@ impl Cache for CacheWithLock {
 
     async fn remove(&self, key: &str) -> Result<(), StoreError> {
         self.0.remove(key).await
+    }
+
+    fn is_shared(&self) -> bool {
+        true
     }
 
     fn lock(&self) -> Option<Arc<dyn DistributedLock>> {
@@ -268,4 +275,51 @@ async fn a_chosen_lock_is_used_in_place_of_the_lock_of_the_cache() {
         .await
         .unwrap();
     assert_eq!((own.acquires.count(), chosen.acquires.count()), (1, 1));
+}
+
+struct Wrapper<S>(S);
+
+#[idempotent_runtime::async_trait]
+impl<S: Store> Store for Wrapper<S> {
+    async fn get(&self, key: &StorageKey) -> Answer<Option<Entry>> {
+        self.0.get(key).await
+    }
+
+    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Answer<Put> {
+        self.0.put(key, entry, lifetime).await
+    }
+
+    async fn remove(&self, key: &StorageKey, token: Token) -> Answer<Option<Entry>> {
+        self.0.remove(key, token).await
+    }
+
+    fn inner(&self) -> Option<&dyn Store> {
+        Some(&self.0)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_start_warns_unless_the_cache_and_the_lock_are_shared() {
+    fn warnings(store: impl Store) -> String {
+        let (log, _guard) = Log::begin();
+        let builder = IdempotencyRuntime::builder(Caller::shared()).store(store);
+        drop(builder.build().unwrap());
+        let warnings = log.with("WARN");
+        assert!(warnings.len() <= 1, "{warnings:?}");
+        warnings.concat()
+    }
+    let local = || LockedStore::new(MapCache::default());
+    let shared = || LockedStore::new(CacheWithLock(MapCache::default(), FaultyLock::new()));
+    assert_eq!(warnings(shared()), "");
+    for (warning, unshared) in [
+        (warnings(local()), "its cache or its lock,"),
+        (warnings(local().lock(FaultyLock::new())), "its cache,"),
+        (warnings(shared().lock(StripedLock::new())), "its lock,"),
+        (warnings(shared().lock(InProcessLock::new())), "its lock,"),
+        (warnings(Wrapper(local())), "its cache or its lock,"),
+        (warnings(Arc::new(local())), "its cache or its lock,"),
+    ] {
+        let expected = format!("do not share {unshared}");
+        assert!(warning.contains(&expected), "{expected}: {warning}");
+    }
 }

@@ -9,21 +9,12 @@ use std::{
     time::Duration,
 };
 
-use idempotent_runtime::{
-    lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
-    store::{LockedStore, Token},
-};
-use idempotent_tests::{
-    log::Log,
-    process::run_alone,
-    store::{Commands as _, claim, key},
-};
+use idempotent_runtime::lock::{DistributedLock, InProcessLock, LockGuard, StripedLock};
+use idempotent_tests::{log::Log, process::run_alone};
 use tokio::{
     task::{self, JoinSet},
     time::{Instant, timeout},
 };
-
-use crate::faulty_cache::MapCache;
 
 const TTL: Duration = Duration::from_mins(10);
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -177,31 +168,15 @@ fn the_log_warns_once_that_other_replicas_do_not_see_the_lock() {
 #[ignore = "another test runs it in a process of its own, because each warning is logged once"]
 async fn use_locks_of_the_process() {
     let (log, _guard) = Log::begin();
-    // Nobody chooses a `StripedLock` by mistake.
-    let striped = StripedLock::new();
-    drop(acquire(&striped, "a").await);
-    let store = LockedStore::new(MapCache::default()).lock(striped);
-    store.claim(&key(1), claim(Token::unique())).await.unwrap();
+    drop(acquire(&StripedLock::new(), "a").await);
     assert_eq!(log.with("WARN"), [""; 0]);
 
     for _ in 0..5 {
         drop(acquire(&InProcessLock::new(), "a").await);
-        let warnings = log.with("WARN");
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
     }
-    for n in 0..5 {
-        let store = LockedStore::new(MapCache::default());
-        store.claim(&key(n), claim(Token::unique())).await.unwrap();
-        let warnings = log.with("WARN");
-        assert_eq!(warnings.len(), 2, "{warnings:?}");
-    }
-    for (warning, name) in log
-        .with("WARN")
-        .iter()
-        .zip(["`InProcessLock`", "`LockedStore`"])
-    {
-        for part in ["several replicas", name, "`RedisLock`"] {
-            assert!(warning.contains(part), "{part}: {warning}");
-        }
+    let warnings = log.with("WARN");
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    for part in ["`InProcessLock`", "`RedisLock`", "a shared cache"] {
+        assert!(warnings[0].contains(part), "{part}: {warnings:?}");
     }
 }

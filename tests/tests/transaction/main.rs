@@ -9,6 +9,7 @@
 
 mod setup;
 mod outcome;
+mod errors;
 mod options;
 mod without_key;
 mod duplicates;

@@ -102,7 +102,7 @@ impl Workflow for Checkout {
     }
 }
 
-#[idempotent(workflow, subject = "alice")]
+#[idempotent(workflow, subject = String::from("alice"))]
 async fn checkout(first: String) -> Checkout {
     Checkout { first }
 }

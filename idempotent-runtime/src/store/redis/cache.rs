@@ -91,6 +91,10 @@ impl Cache for RedisCache {
         self.send(key, |key| Cmd::del(key)).await
     }
 
+    fn is_shared(&self) -> bool {
+        true
+    }
+
     fn lock(&self) -> Option<Arc<dyn DistributedLock>> {
         Some(Arc::new(RedisLock::new(self.0.clone())))
     }

@@ -1,0 +1,80 @@
+//! Warnings about mistakes in a service that only a request can show.
+
+use std::{
+    collections::HashSet,
+    fmt,
+    mem::{Discriminant, discriminant},
+    panic::Location,
+};
+
+use axum::http::HeaderName;
+use parking_lot::Mutex;
+
+/// Identifies a handler or a layer. The name alone does not, because the functions of two `impl`
+/// blocks can have the same path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct HandlerId {
+    pub(crate) name: &'static str,
+    pub(crate) location: &'static Location<'static>,
+}
+
+/// A mistake that costs the protection of a handler. A warning never contains the value of a header
+/// or a subject.
+pub(crate) enum Warning {
+    ErrorWithoutStatus,
+    ServerErrorCommitted,
+    SubjectIgnored,
+    ArgumentKeyMissing,
+    OtherKeyHeader {
+        sent: HeaderName,
+        expected: HeaderName,
+    },
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ErrorWithoutStatus => f.write_str(
+                "a handler has returned an `Err` that Axum sends as a 200. The client sees a \
+                 success, but the response is not stored, and a transaction is rolled back: give \
+                 the error a status, as in `(StatusCode::BAD_REQUEST, error)`, or a `Verdict`",
+            ),
+            Self::ServerErrorCommitted => f.write_str(
+                "a transaction is committed although its handler has returned a 5xx, because the \
+                 verdict is `Verdict::Store`. This can commit half of its writes: return \
+                 `Verdict::Release` for errors, also from a function `verdict`",
+            ),
+            Self::SubjectIgnored => f.write_str(
+                "a request has a `Subject`, but the `Caller` of the runtime ignores it. Users with \
+                 the same token or address, and all users of `Caller::shared()`, can get each \
+                 other's responses: build the runtime with `Caller::subject()`",
+            ),
+            Self::ArgumentKeyMissing => f.write_str(
+                "the option `key` has found no key in a request, so the handler runs for each \
+                 delivery of this request: check the expression, such as the name of its header, \
+                 and add the option `required` to reject such requests",
+            ),
+            Self::OtherKeyHeader { sent, expected } => write!(
+                f,
+                "a request has the header `{sent}`, but the service reads `{expected}`, so the \
+                 request has no idempotency key: let the client send `{expected}`, or change \
+                 `Settings::header`"
+            ),
+        }
+    }
+}
+
+/// The warnings that a runtime has logged.
+#[derive(Default)]
+pub(crate) struct Warnings(Mutex<HashSet<(HandlerId, Discriminant<Warning>)>>);
+
+impl Warnings {
+    /// Logs the warning, unless this handler has had one of the same kind.
+    #[cold]
+    pub(crate) fn log_once(&self, handler: HandlerId, warning: &Warning) {
+        let is_first = self.0.lock().insert((handler, discriminant(warning)));
+        if is_first {
+            tracing::warn!(handler = handler.name, location = %handler.location, "{warning}");
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The handler is right, but its return type, its layers or its connection are unusual.
+
+use std::future::pending;
+
+use axum::{
+    Extension, Json, Router,
+    extract::{Request, State},
+    http::{Extensions, StatusCode},
+    middleware::{Next, from_fn},
+    response::{IntoResponse, Response},
+    routing::post,
+};
+use futures_util::future::join_all;
+use idempotent_runtime::{IdempotencyContext, IdempotencyLayer, idempotent};
+use idempotent_tests::{
+    http::{keyed, send},
+    log::Log,
+};
+use sqlx::PgPool;
+use tokio::{select, sync::Notify};
+
+use crate::shop::{Attempt, Shop, created, execute, respond};
+
+fn attempt(pool: PgPool, context: IdempotencyContext, item: &str) -> Attempt {
+    Attempt {
+        context,
+        pool,
+        item: item.to_owned(),
+    }
+}
+
+#[tokio::test]
+async fn an_error_without_a_status_frees_the_key_unless_a_record_is_committed() {
+    #[idempotent(own_transaction)]
+    async fn fail(
+        State(pool): State<PgPool>,
+        context: IdempotencyContext,
+        when: String,
+    ) -> Result<(), String> {
+        if when == "after the commit" {
+            drop(attempt(pool, context, "tea").place().await.unwrap());
+        }
+        Err("failed".to_owned())
+    }
+    let (log, _guard) = Log::begin();
+    let shop = Shop::new().await;
+    let app = Router::new()
+        .route("/", post(fail))
+        .layer(Extension(shop.runtime().await))
+        .with_state(shop.pool.clone());
+    for _ in 0..2 {
+        send(&app, keyed("/", "a", "at once"))
+            .await
+            .assert_fresh(200);
+        let committed = send(&app, keyed("/", "b", "after the commit")).await;
+        committed.assert_replayed(201);
+    }
+    assert_eq!(shop.order_ids().await, [1]);
+    assert_eq!(log.with("without `prepare_record`"), [""; 0]);
+}
+
+#[tokio::test]
+async fn each_request_of_a_batch_gets_its_own_response() {
+    async fn batch(
+        State(router): State<Router>,
+        _context: IdempotencyContext,
+        extensions: Extensions,
+    ) -> Json<Vec<String>> {
+        let replies = ["a", "b", "c", "d"].map(async |key| {
+            let mut request = keyed("/", key, key);
+            *request.extensions_mut() = extensions.clone();
+            send(&router, request).await.text()
+        });
+        Json(join_all(replies).await)
+    }
+    let shop = Shop::new().await;
+    let app = Router::new()
+        .route("/batch", post(batch))
+        .with_state(shop.good_replica().await.app);
+    let reply = send(&app, keyed("/batch", "k", "")).await;
+
+    let ids = sqlx::query_scalar("SELECT id::text FROM orders ORDER BY item");
+    let ids: Vec<String> = ids.fetch_all(&shop.pool).await.unwrap();
+    assert_eq!(reply.text(), serde_json::to_string(&ids).unwrap());
+}
+
+#[tokio::test]
+async fn a_timeout_below_the_layer_frees_the_key_unless_a_record_is_committed() {
+    static TIMEOUT: Notify = Notify::const_new();
+    async fn timeout(request: Request, next: Next) -> Response {
+        select! {
+            response = next.run(request) => response,
+            () = TIMEOUT.notified() => StatusCode::GATEWAY_TIMEOUT.into_response(),
+        }
+    }
+    async fn create(
+        State(pool): State<PgPool>,
+        context: IdempotencyContext,
+        hangs: String,
+    ) -> Response {
+        let attempt = attempt(pool, context, "tea");
+        let (mut tx, id) = attempt.insert().await.unwrap();
+        if hangs == "after the commit" {
+            drop(attempt.record(&mut tx, id).await.unwrap());
+            tx.commit().await.unwrap();
+        }
+        TIMEOUT.notify_one();
+        pending().await
+    }
+    let shop = Shop::new().await;
+    let app = Router::new()
+        .route("/", post(create))
+        .layer(from_fn(timeout))
+        .layer(IdempotencyLayer::new(shop.runtime().await).own_transaction())
+        .with_state(shop.pool.clone());
+    for _ in 0..2 {
+        let rolled_back = send(&app, keyed("/", "a", "in the transaction")).await;
+        rolled_back.assert_fresh(504);
+        let committed = send(&app, keyed("/", "b", "after the commit")).await;
+        committed.assert_replayed(201);
+    }
+    assert_eq!(shop.order_ids().await.len(), 1);
+}
+
+#[tokio::test]
+async fn the_predicate_locks_of_an_earlier_transaction_do_not_count_as_a_transaction() {
+    let shop = Shop::new().await;
+    let replica = shop.replica(async |attempt: Attempt| {
+        // While this transaction is open, PostgreSQL keeps the predicate locks of the next one.
+        const READ: &str = "BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT FROM orders";
+        let mut open = attempt.pool.acquire().await?.detach();
+        sqlx::raw_sql(READ).execute(&mut open).await?;
+        let mut used = attempt.pool.acquire().await?;
+        sqlx::raw_sql(READ).execute(&mut *used).await?;
+        sqlx::raw_sql("COMMIT").execute(&mut *used).await?;
+
+        let (_rolled_back, id) = attempt.insert().await?;
+        let record = attempt.context.prepare_record(created(id))?;
+        execute(&mut used, &record).await?;
+        Ok(record)
+    });
+    let reply = replica.await.order().await;
+    reply.assert_fresh(502);
+    assert!(reply.text().contains("in your transaction"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn a_failover_is_named_as_a_cause_of_a_missing_record() {
+    let (log, _guard) = Log::begin();
+    let shop = Shop::new().await;
+    // For the library, a commit that a failover has lost looks like this rollback.
+    let replica = shop.replica(async |attempt: Attempt| {
+        let (mut tx, id) = attempt.insert().await?;
+        let record = attempt.record(&mut tx, id).await;
+        tx.rollback().await?;
+        Ok(respond(record))
+    });
+    replica.await.order().await.assert_fresh(500);
+    assert_eq!(log.with("a failover of the database").len(), 1);
+}
