@@ -70,6 +70,11 @@ struct Workflows;
 #[doc = include_str!("../../idempotent-runtime/src/guide/workflow_reference.md")]
 struct WorkflowReference;
 
+/// Compiles the job of the guide's page about payments.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-runtime/src/guide/payments.md")]
+struct Payments;
+
 /// Compiles the recipes of the guide.
 #[cfg(doctest)]
 #[doc = include_str!("../../idempotent-runtime/src/guide/recipes.md")]

@@ -1,15 +1,12 @@
 //! The environment variables. No secret has a default.
 
-use std::{env, num::NonZeroU32, time::Duration};
+use std::{env, time::Duration};
 
 use idempotent_runtime::{BoxError, Settings, messages::Outbox};
 use reqwest::{Client, redirect::Policy};
 use sqlx::PgPool;
 
-use crate::{
-    billing::Billing, invoices::InvoiceTables, shop::Shop, stripe::Stripe, stripe_http::StripeHttp,
-    warehouse::Warehouse,
-};
+use crate::{shop::Shop, stripe::Stripe, warehouse::Warehouse};
 
 /// All replicas and all versions of the shop must use the same namespace.
 pub(crate) const NAMESPACE: &str = "shop";
@@ -26,7 +23,6 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(8);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const DEFAULT_PAYMENT_TIMEOUT: Duration = Duration::from_mins(30);
-const DEFAULT_REPLICAS: &str = "2";
 
 /// For a remote database, add `?sslmode=verify-full` to the URL.
 pub(crate) async fn database() -> Result<PgPool, BoxError> {
@@ -46,7 +42,7 @@ pub(crate) async fn shop() -> Result<Shop, BoxError> {
     }
     let pool = database().await?;
     Ok(Shop {
-        stripe: Stripe::new(stripe_http()?),
+        stripe: stripe()?,
         warehouse: Warehouse::new(http_client()?, required("WAREHOUSE_URL")?),
         outbox: Outbox::new(pool.clone(), NAMESPACE).await?,
         pool,
@@ -55,23 +51,10 @@ pub(crate) async fn shop() -> Result<Shop, BoxError> {
     })
 }
 
-pub(crate) fn billing(pool: PgPool) -> Result<Billing, BoxError> {
-    let replicas: NonZeroU32 = optional("REPLICAS")
-        .as_deref()
-        .unwrap_or(DEFAULT_REPLICAS)
-        .parse()
-        .map_err(|_| "set REPLICAS to a whole number above 0")?;
-    Ok(Billing::new(
-        stripe_http()?,
-        InvoiceTables::new(pool),
-        replicas,
-    ))
-}
-
-fn stripe_http() -> Result<StripeHttp, BoxError> {
+fn stripe() -> Result<Stripe, BoxError> {
     let url = optional("STRIPE_URL").unwrap_or_else(|| "https://api.stripe.com".to_owned());
     let secret_key = required("STRIPE_SECRET_KEY")?;
-    Ok(StripeHttp::new(http_client()?, url, secret_key))
+    Ok(Stripe::new(http_client()?, url, secret_key))
 }
 
 /// Without redirects, a failed connection proves that nothing was sent.

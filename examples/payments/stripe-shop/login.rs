@@ -2,7 +2,7 @@
 //!
 //! **Serve this only behind a proxy that terminates TLS**, because each request has the password.
 //! If you have sessions or single sign-on, replace `authenticate`, and keep the rest.
-//! A browser sends the password also for other sites. They cannot buy, pay or refund, because these
+//! A browser sends the password also for other sites. They cannot buy or refund, because these
 //! routes need JSON, and the shop allows no cross-origin requests.
 
 use axum::{

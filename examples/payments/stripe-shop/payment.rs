@@ -10,9 +10,7 @@ use serde_json::json;
 use crate::{
     orders::Order,
     shop::Shop,
-    stripe::{
-        Confirmation, Creation, NewIntent, PaymentMethod, Purpose, Status, Stripe, StripeError,
-    },
+    stripe::{Confirmation, Creation, NewIntent, PaymentMethod, Status, Stripe, StripeError},
 };
 
 /// The customer is waiting. If the charge could not begin within this time, or if an operator has
@@ -34,7 +32,7 @@ pub(crate) async fn collect(
     let new = NewIntent {
         cents: order.cents,
         method,
-        purpose: Purpose::Order(order.id),
+        order: order.id,
         workflow: steps.id(),
     };
     let created = steps
@@ -47,7 +45,7 @@ pub(crate) async fn collect(
         .await?;
     let intent = match created {
         Some(Creation::Created(intent)) => intent,
-        Some(Creation::Declined(_)) => return Ok(None),
+        Some(Creation::Declined) => return Ok(None),
         Some(Creation::Invalid) | None => {
             report_lost_sale(order);
             return Ok(None);
@@ -91,7 +89,7 @@ pub(crate) async fn collect(
     }
     match (confirmation, method) {
         // The bank or the customer has ended this payment.
-        (Some(Confirmation::Declined(_) | Confirmation::RequiresAction), _)
+        (Some(Confirmation::Declined | Confirmation::RequiresAction), _)
         | (Some(Confirmation::Pending), PaymentMethod::SepaDebit { .. }) => {}
         _ => report_lost_sale(order),
     }

@@ -1,4 +1,4 @@
-//! One replica: its routes, its workflows, its job and its shutdown.
+//! One replica: its routes, its workflows and its shutdown.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,8 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    billing::{self, Collection},
-    checkout, config, events, invoices, login, page,
+    checkout, config, events, login, page,
     partial_refund::{self, PartialRefund},
     payment,
     purchase::Purchase,
@@ -30,7 +29,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) async fn serve() -> Result<(), BoxError> {
     let shop = config::shop().await?;
-    let billing = config::billing(shop.pool.clone())?;
     let webhook = webhook::route(&config::required("STRIPE_WEBHOOK_SECRET")?)?;
     let listener = TcpListener::bind(config::required("LISTEN")?).await?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -44,11 +42,9 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
         .store(PostgresStore::new(shop.pool.clone(), config::NAMESPACE).await?)
         .workflow::<Purchase>(shop.clone())
         .workflow::<PartialRefund>(shop.clone())
-        .workflow::<Collection>(billing.clone())
         .build()?;
     let (stop_relay, relay_stopped) = oneshot::channel::<()>();
     let relay = tokio::spawn(events::relay(&shop).await?.run(relay_stopped));
-    let billing_job = tokio::spawn(billing::run_job(billing, runtime.clone()));
 
     println!("Listening on http://{}", listener.local_addr()?);
     let app = router(shop, runtime.clone(), webhook);
@@ -62,7 +58,6 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
         _ = interrupt.recv() => {}
     }
 
-    billing_job.abort();
     drop(stop_server);
     if timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
         tracing::warn!("some clients are still connected");
@@ -86,8 +81,6 @@ fn router(shop: Shop, runtime: IdempotencyRuntime, webhook: MethodRouter<Shop>) 
         .route("/orders/{id}", get(status::show))
         .route("/orders/{id}/client-secret", get(status::client_secret))
         .route("/orders/{id}/refunds", post(partial_refund::refund))
-        .route("/invoices", get(invoices::list))
-        .route("/invoices/{id}/pay", post(invoices::pay_now))
         .route("/stripe/webhook", webhook)
         .nest_service("/admin", admin.into_router())
         .layer(Extension(runtime))

@@ -54,7 +54,7 @@ async fn a_customer_chooses_neither_the_price_nor_other_parameters() {
     for (key, field, value, expected) in [
         ("price", "cents", json!(1), 201),
         ("injection", "payment_method", json!(injected), 402),
-        ("saved", "payment_type", json!("saved_card"), 422),
+        ("type", "payment_type", json!("voucher"), 422),
         ("nul", "item", json!("tea\0"), 422),
         ("unknown", "item", json!("gold"), 410),
     ] {
@@ -156,6 +156,6 @@ async fn a_webhook_needs_a_fresh_signature_and_gets_a_200_for_an_unknown_payment
     // If the store fails, Stripe must send the event again.
     let rename = sqlx::query("ALTER TABLE idempotency_records RENAME TO missing");
     rename.execute(&shop.pool).await.unwrap();
-    let body = event(json!({ "workflow": "invoice-1" }));
+    let body = event(json!({ "workflow": "order-1" }));
     assert_eq!(send(&body, &sign(&body)).await, 503);
 }

@@ -1,4 +1,4 @@
-//! Compares orders and invoices with the payments at Stripe and the parcels of the warehouse.
+//! Compares orders with the payments at Stripe and the parcels of the warehouse.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,36 +58,9 @@ impl Shop {
             }
             *states.entry(order.state.clone()).or_default() += 1;
         }
-        self.assert_invoices_balance(&statuses, &paid).await;
+        assert!(paid.is_empty(), "these payments have no order: {paid:?}");
         self.assert_stock_and_events(&orders).await;
         states
-    }
-
-    /// `paid` has the payments that belong to no order.
-    async fn assert_invoices_balance(&self, statuses: &BTreeMap<String, String>, paid: &[Value]) {
-        let sql = "SELECT invoice::text, state, payment_intent FROM collections";
-        let select = sqlx::query_as::<_, (String, String, Option<String>)>(sql);
-        let mut expected = Vec::new();
-        for (invoice, state, intent) in select.fetch_all(&self.pool).await.unwrap() {
-            match (state.as_str(), intent.map(|id| statuses[&id].as_str())) {
-                ("paid", Some("succeeded")) => expected.push(invoice),
-                ("declined" | "failed", None | Some("canceled")) => {}
-                facts => unreachable!("a collection of invoice {invoice}: {facts:?}"),
-            }
-        }
-        let invoice = |intent: &Value| {
-            assert!(
-                intent["metadata"]["invoice"].is_string(),
-                "for nothing: {intent}"
-            );
-            assert_eq!(intent["amount"], 500);
-            text(&intent["metadata"]["invoice"])
-        };
-        let mut charged: Vec<_> = paid.iter().map(invoice).collect();
-        charged.sort();
-        expected.sort();
-        expected.dedup();
-        assert_eq!(charged, expected);
     }
 
     fn assert_order_balances(&self, order: &Order, payments: &[Value], refunds: &[Value]) {

@@ -11,8 +11,6 @@ mod stripe_faults;
 mod stripe_answers;
 mod refunds;
 mod operator_cancel;
-mod invoices;
-mod simulation;
 mod access;
 mod configuration;
 mod page;
@@ -24,9 +22,3 @@ mod world;
 #[expect(dead_code, reason = "the tests of the admin pages use the rest")]
 #[path = "../admin/webdriver.rs"]
 mod webdriver;
-// The `simulation` runs these two modules of the example.
-#[path = "../../../examples/payments/stripe-shop/billing/mod.rs"]
-mod billing;
-#[expect(dead_code, unused_imports, reason = "billing needs no refund")]
-#[path = "../../../examples/payments/stripe-shop/stripe/mod.rs"]
-mod stripe;

@@ -21,7 +21,7 @@ use crate::{
 
 const PAYMENTS: usize = 300;
 /// A group of customers arrives before each kill. So a slow machine has as many kills as a fast
-/// one. One customer of each group is a subscriber, whom the job of the next replica charges.
+/// one.
 const GROUP: usize = 10;
 const KILLS: usize = PAYMENTS / GROUP;
 /// The next group waits until fewer orders are open, so that a slow machine builds no backlog.
@@ -100,15 +100,9 @@ async fn run(deliveries: &[Delivery]) -> Shop {
         forms,
         arrived: watch::Sender::default(),
     };
-    let buyers = (0..PAYMENTS).filter(|number| number % GROUP != 0);
-    let buyers = join_all(buyers.map(|number| run.buy(number, random.fork())));
+    let buyers = join_all((0..PAYMENTS).map(|number| run.buy(number, random.fork())));
     let (refunds, ()) = join!(buyers, run.kill_replicas(random));
 
-    let is_billed = async || {
-        let count = sqlx::query_scalar::<_, i64>("SELECT count(payment_intent) FROM collections");
-        usize::try_from(count.fetch_one(&shop.pool).await.unwrap()) == Ok(KILLS)
-    };
-    eventually("each invoice has a payment", is_billed).await;
     let states = shop.assert_books_balance().await;
     assert_each_agent_refunded_once(&shop, refunds.into_iter().flatten().collect()).await;
 
@@ -122,10 +116,7 @@ async fn run(deliveries: &[Delivery]) -> Shop {
         world.webhooks.statuses(),
         world.webhooks.out_of_order(),
     );
-    assert_eq!(states.values().sum::<usize>(), PAYMENTS - KILLS);
-    let paid = sqlx::query_scalar("SELECT count(*) FROM collections WHERE state = 'paid'");
-    let paid: i64 = paid.fetch_one(&shop.pool).await.unwrap();
-    assert_eq!(usize::try_from(paid), Ok(KILLS * 2 / 3), "each good card");
+    assert_eq!(states.values().sum::<usize>(), PAYMENTS);
     let sql = "SELECT count(*) FROM orders WHERE item = 'tea' AND state = 'refunded'";
     let refunded: i64 = sqlx::query_scalar(sql).fetch_one(&shop.pool).await.unwrap();
     assert_eq!(refunded, 0, "no operator has cancelled an order");
@@ -155,18 +146,14 @@ type Order = (i64, String, Option<String>, bool);
 impl Run<'_> {
     async fn kill_replicas(&self, mut random: Random) {
         let faults = &self.shop.world.faults;
-        for group in 0..KILLS {
+        for _ in 0..KILLS {
             while let open @ MAX_OPEN_ORDERS.. = self.open_orders().await {
                 eventually("an order ends", async || self.open_orders().await < open).await;
             }
             self.until_no_workflow_keeps_dying().await;
-            let name = format!("subscriber-{group}");
-            let subscriber = self.shop.add_account(&name, "customer").await;
-            let method = [Method::Card, Method::Card, Method::DeclinedCard][group % 3];
-            self.shop.subscribe(subscriber, method).await;
 
             // Each checkout makes at least one request.
-            let requests = faults.requests() + 1 + random.below(GROUP - 1);
+            let requests = faults.requests() + 1 + random.below(GROUP);
             self.arrived.send_modify(|count| *count += GROUP);
             let is_busy = async || faults.requests() >= requests;
             eventually("the new checkouts call Stripe", is_busy).await;

@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use idempotent_runtime::operator::Decision;
 use idempotent_tests::wait::eventually;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
     shop::{A_DAY_LATE, PATIENT, Shop, WEBHOOKS_ONLY},
-    stripe::{Request, Stripe, StripeError, Transport},
     world::{
         Call::{FullRefund, ListRefunds, PartialRefund, Ship},
         Fault::{
@@ -77,26 +75,38 @@ async fn a_pending_refund_that_fails_is_an_error_until_a_person_refunds() {
 
 #[tokio::test]
 async fn a_refund_that_is_pending_for_too_long_is_an_error() {
-    struct AlwaysPending;
-
-    #[async_trait]
-    impl Transport for AlwaysPending {
-        async fn send(&self, _: Request) -> Result<Value, StripeError> {
-            let refund = json!({ "id": "re_1", "amount": 500, "status": "pending", "metadata": { "key": "k" } });
-            Ok(json!({ "data": [refund] }))
+    for call in [FullRefund, PartialRefund] {
+        let shop = Shop::start(PATIENT).await;
+        let faults = &shop.world.faults;
+        faults.plan(&[(call, PendingRefund)]);
+        if call == FullRefund {
+            assert_eq!(shop.buy("vase", Method::Card).await.0, 202);
+        } else {
+            let (_, order) = shop.buy("tea", Method::Card).await;
+            assert_eq!(shop.refund(order, 100, "k").await, 202);
         }
-    }
+        let last_error = async || {
+            let journal = shop.open_journals().await.remove(0);
+            journal.workflow.unwrap().last_error
+        };
+        assert_eq!(last_error().await, None, "{call:?}");
 
-    let stripe = Stripe::new(AlwaysPending);
-    let check = |is_late| stripe.check_full_refund("pi_1", 500, is_late);
-    assert_eq!(check(false).await.unwrap(), None);
-    let error = check(true).await.unwrap_err().to_string();
-    assert!(error.contains("overdue"), "{error}");
-    let error = stripe
-        .check_partial_refund("pi_1", "k", true)
-        .await
-        .unwrap_err();
-    assert!(error.to_string().contains("overdue"), "{error}");
+        // A running check can overwrite the change, so each round repeats it.
+        let is_overdue = async || {
+            make_waits_late(&shop).await;
+            (last_error().await).is_some_and(|error| error.contains("overdue"))
+        };
+        eventually("the last error names the overdue refund", is_overdue).await;
+    }
+}
+
+/// A test cannot wait for three weeks, so this shortens the time that the journals have stored.
+async fn make_waits_late(shop: &Shop) {
+    let sql = r#"UPDATE idempotency_records SET journal = convert_to(
+            regexp_replace(convert_from(journal, 'UTF8'), '"late_after_ms":\d+', '"late_after_ms":1', 'g'),
+            'UTF8'
+        ) WHERE journal_state = 'waiting'"#;
+    sqlx::query(sql).execute(&shop.pool).await.unwrap();
 }
 
 async fn until_refund_has_failed(shop: &Shop) {

@@ -182,17 +182,6 @@ impl Shop {
         inserted.await.unwrap()
     }
 
-    /// Gives the customer a subscription, with a new saved card.
-    pub(crate) async fn subscribe(&self, customer: i64, method: Method) {
-        let emulator = &self.world.emulator;
-        let stripe_customer = emulator.create("/v1/customers", "").await;
-        let card = emulator.payment_method(method).await;
-        let sql = "INSERT INTO subscriptions (customer, cents, stripe_customer, stripe_card)
-            VALUES ($1, 500, $2, $3)";
-        let insert = sqlx::query(sql).bind(customer).bind(stripe_customer);
-        insert.bind(card).execute(&self.pool).await.unwrap();
-    }
-
     /// The body of a checkout.
     pub(crate) async fn form(&self, item: &str, method: Method) -> Value {
         let id = self.world.emulator.payment_method(method).await;

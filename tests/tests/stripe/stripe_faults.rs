@@ -8,8 +8,8 @@ use crate::{
         Call::{Cancel, Confirm, Create, FullRefund, Read},
         Delivery,
         Fault::{
-            Declined, Held, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect,
-            Stored503WithEffect,
+            Held, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect,
+            Stored503WithEffect, TemporaryDecline,
         },
         Method,
     },
@@ -98,7 +98,7 @@ async fn an_order_that_ends_unpaid_through_no_fault_of_the_card_is_reported_as_a
         (Confirm, Rejected(400)),
         // This 402 is no card error.
         (Create, Rejected(402)),
-        (Confirm, Declined("try_again_later")),
+        (Confirm, TemporaryDecline),
     ] {
         shop.world.faults.plan(&[fault]);
         let (_, order) = shop.buy("tea", Method::Card).await;

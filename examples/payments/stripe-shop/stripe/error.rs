@@ -2,8 +2,8 @@
 
 use std::{error::Error, fmt};
 
-use idempotent_runtime::BoxError;
-use serde::{Deserialize, Serialize};
+use reqwest::Response;
+use serde_json::Value;
 
 /// These card errors report a fault of Stripe or of the bank, so an order counts them as a lost sale.
 const TEMPORARY_CODES: [&str; 4] = [
@@ -16,34 +16,12 @@ const TEMPORARY_CODES: [&str; 4] = [
 /// Stripe rejects the refund of a disputed payment. `README.md` tells the operator what to do.
 const DISPUTE_CODES: [&str; 2] = ["charge_disputed", "refund_disputed_payment"];
 
-/// A card error. A temporary one, such as `try_again_later`, is a decline too, because the card
-/// networks count each try.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Decline {
-    /// A later try may succeed.
-    Soft,
-    /// The bank forbids another try of this payment with this card.
-    Hard,
-}
-
-impl Decline {
-    /// The bank's `do_not_try_again` can arrive in either field.
-    pub(super) fn from_codes(decline_code: Option<&str>, advice_code: Option<&str>) -> Self {
-        if [decline_code, advice_code].contains(&Some("do_not_try_again")) {
-            Self::Hard
-        } else {
-            Self::Soft
-        }
-    }
-}
-
 #[derive(Debug)]
 pub(crate) enum StripeError {
     /// The request has not left this process.
-    NotSent(BoxError),
+    NotSent(reqwest::Error),
     /// No readable answer has arrived.
-    NoAnswer(BoxError),
+    NoAnswer(reqwest::Error),
     /// A 2xx has an unknown status, or lacks a field. The request may have had its effect.
     Unexpected(serde_json::Error),
     /// The body can contain a client secret, and errors are stored. So only these fields are kept.
@@ -55,12 +33,32 @@ pub(crate) enum StripeError {
         is_card_error: bool,
         /// Most card errors have the code `card_declined`, and only this field has the reason.
         decline_code: Option<String>,
-        /// What the bank advises after a decline.
-        advice_code: Option<String>,
     },
 }
 
 impl StripeError {
+    pub(super) fn from_network(error: reqwest::Error) -> Self {
+        if error.is_connect() {
+            Self::NotSent(error)
+        } else {
+            Self::NoAnswer(error)
+        }
+    }
+
+    pub(super) async fn from_answer(response: Response) -> Self {
+        let status = response.status().as_u16();
+        let body: Value = response.json().await.unwrap_or_default();
+        let field = |path| body.pointer(path).and_then(Value::as_str);
+        let code = field("/error/code").or_else(|| field("/error/type"));
+        Self::Answer {
+            status,
+            code: code.unwrap_or("no code").to_owned(),
+            param: field("/error/param").map(str::to_owned),
+            is_card_error: field("/error/type") == Some("card_error"),
+            decline_code: field("/error/decline_code").map(str::to_owned),
+        }
+    }
+
     /// True if this try cannot have had an effect. Stripe checks the API key and the rate limit
     /// before it runs a request.
     pub(crate) fn had_no_effect(&self) -> bool {
@@ -69,27 +67,15 @@ impl StripeError {
 
     /// True if Stripe rejects the parameters, or the state of the object.
     pub(super) fn is_invalid(&self) -> bool {
-        matches!(self.status(), Some(400 | 402 | 404)) && self.decline().is_none()
+        matches!(self.status(), Some(400 | 402 | 404)) && !self.is_decline()
     }
 
-    pub(super) fn decline(&self) -> Option<Decline> {
-        match self {
-            Self::Answer {
-                is_card_error: true,
-                decline_code,
-                advice_code,
-                ..
-            } => Some(Decline::from_codes(
-                decline_code.as_deref(),
-                advice_code.as_deref(),
-            )),
-            _ => None,
-        }
+    pub(super) fn is_decline(&self) -> bool {
+        matches!(self, Self::Answer { is_card_error, .. } if *is_card_error)
     }
 
     pub(super) fn is_temporary_decline(&self) -> bool {
-        self.decline() == Some(Decline::Soft)
-            && TEMPORARY_CODES.iter().any(|code| self.has_code(code))
+        self.is_decline() && TEMPORARY_CODES.iter().any(|code| self.has_code(code))
     }
 
     pub(super) fn is_server_error(&self) -> bool {
@@ -146,7 +132,7 @@ impl fmt::Display for StripeError {
 impl Error for StripeError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match self {
-            Self::NotSent(error) | Self::NoAnswer(error) => Some(error.as_ref()),
+            Self::NotSent(error) | Self::NoAnswer(error) => Some(error),
             Self::Unexpected(_) | Self::Answer { .. } => None,
         }
     }

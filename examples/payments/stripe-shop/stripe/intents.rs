@@ -5,10 +5,7 @@ use std::net::IpAddr;
 use axum::http::Method;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Request, Stripe,
-    error::{Decline, StripeError},
-};
+use super::{Request, Stripe, error::StripeError};
 
 /// This is stored with the workflow. It has Stripe's ids, and no card number or IBAN.
 #[derive(Serialize, Deserialize)]
@@ -21,24 +18,16 @@ pub(crate) enum PaymentMethod {
         ip_address: IpAddr,
         user_agent: String,
     },
-    /// The customer is not present.
-    SavedCard { id: String, stripe_customer: String },
 }
 
 #[derive(Serialize)]
 pub(crate) struct NewIntent<'a> {
     pub(crate) cents: i64,
     pub(crate) method: &'a PaymentMethod,
-    pub(crate) purpose: Purpose,
+    /// Stripe's Dashboard shows this id.
+    pub(crate) order: i64,
     /// Each event of the intent has this id, and the webhook wakes it.
     pub(crate) workflow: String,
-}
-
-/// What a payment is for. Stripe's dashboard shows it.
-#[derive(Debug, Clone, Copy, Serialize)]
-pub(crate) enum Purpose {
-    Order(i64),
-    Invoice(i64),
 }
 
 /// This is not `Serialize`, so no step can store the client secret.
@@ -47,47 +36,6 @@ pub(crate) struct Intent {
     id: String,
     pub(crate) status: Status,
     pub(crate) client_secret: Option<String>,
-    /// Stripe clears this at the next change of the intent, such as a cancel.
-    last_payment_error: Option<PaymentError>,
-}
-
-impl Intent {
-    /// Logs why the payment has failed. Returns `None` unless the reason is a card error.
-    pub(crate) fn decline(&self) -> Option<Decline> {
-        let error = self.last_payment_error.as_ref()?;
-        let (decline_code, advice_code) =
-            (error.decline_code.as_deref(), error.advice_code.as_deref());
-        tracing::info!(
-            intent = self.id,
-            code = error.code,
-            decline_code,
-            "a payment has failed"
-        );
-        match error.r#type {
-            ErrorType::Card => Some(Decline::from_codes(decline_code, advice_code)),
-            ErrorType::Api | ErrorType::Idempotency | ErrorType::InvalidRequest => None,
-        }
-    }
-}
-
-#[derive(Deserialize)]
-struct PaymentError {
-    r#type: ErrorType,
-    code: Option<String>,
-    decline_code: Option<String>,
-    advice_code: Option<String>,
-}
-
-#[derive(Deserialize)]
-enum ErrorType {
-    #[serde(rename = "api_error")]
-    Api,
-    #[serde(rename = "card_error")]
-    Card,
-    #[serde(rename = "idempotency_error")]
-    Idempotency,
-    #[serde(rename = "invalid_request_error")]
-    InvalidRequest,
 }
 
 /// Each status of the pinned API version. An answer with any other status is an error.
@@ -111,7 +59,7 @@ pub(crate) enum Status {
 pub(crate) enum Creation {
     /// Contains the id of the unconfirmed intent.
     Created(String),
-    Declined(Decline),
+    Declined,
     /// Stripe rejects a parameter, such as an unknown payment method.
     Invalid,
 }
@@ -120,7 +68,7 @@ pub(crate) enum Creation {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Confirmation {
-    Declined(Decline),
+    Declined,
     /// A card error that blames the bank or Stripe. The card may be good.
     TemporaryDecline,
     RequiresAction,
@@ -136,16 +84,14 @@ impl Stripe {
         match self.send::<Intent>(creation(new)).await {
             Ok(intent) => Ok(Creation::Created(intent.id)),
             Err(error) if error.is_invalid() => {
-                tracing::warn!(%error, purpose = ?new.purpose, "the payment was not created");
+                tracing::warn!(%error, order = new.order, "the payment was not created");
                 Ok(Creation::Invalid)
             }
-            Err(error) => {
-                let Some(decline) = error.decline() else {
-                    return Err(error);
-                };
-                tracing::info!(%error, purpose = ?new.purpose, "the payment was declined");
-                Ok(Creation::Declined(decline))
+            Err(error) if error.is_decline() => {
+                tracing::info!(%error, order = new.order, "the payment was declined");
+                Ok(Creation::Declined)
             }
+            Err(error) => Err(error),
         }
     }
 
@@ -157,17 +103,15 @@ impl Stripe {
         method: &PaymentMethod,
     ) -> Result<Confirmation, StripeError> {
         let answer = self.send::<Intent>(confirmation(intent, method)).await;
-        if let Err(error) = &answer
-            && let Some(decline) = error.decline()
-        {
-            tracing::info!(%error, intent, "the payment was declined");
-            if error.is_temporary_decline() {
-                return Ok(Confirmation::TemporaryDecline);
-            }
-            return Ok(Confirmation::Declined(decline));
-        }
         let status = match answer {
             Ok(confirmed) => confirmed.status,
+            Err(error) if error.is_decline() => {
+                tracing::info!(%error, intent, "the payment was declined");
+                if error.is_temporary_decline() {
+                    return Ok(Confirmation::TemporaryDecline);
+                }
+                return Ok(Confirmation::Declined);
+            }
             Err(error) if error.had_no_effect() => return Err(error),
             // This try, or an earlier one, may have had its effect. Read the intent to find out.
             Err(error) => match self.read(intent).await {
@@ -204,23 +148,15 @@ impl Stripe {
 }
 
 fn creation(new: &NewIntent<'_>) -> Request {
-    let request = Request::new(Method::POST, "payment_intents")
+    let (id, payment_type) = match new.method {
+        PaymentMethod::Card { id } => (id, "card"),
+        PaymentMethod::SepaDebit { id, .. } => (id, "sepa_debit"),
+    };
+    Request::new(Method::POST, "payment_intents")
         .parameter("amount", new.cents.to_string())
         .parameter("currency", "eur")
-        .parameter("metadata[workflow]", &new.workflow);
-    let request = match new.purpose {
-        Purpose::Order(id) => request.parameter("metadata[order]", id.to_string()),
-        Purpose::Invoice(id) => request.parameter("metadata[invoice]", id.to_string()),
-    };
-    let (request, id, payment_type) = match new.method {
-        PaymentMethod::Card { id } => (request, id, "card"),
-        PaymentMethod::SepaDebit { id, .. } => (request, id, "sepa_debit"),
-        PaymentMethod::SavedCard {
-            id,
-            stripe_customer,
-        } => (request.parameter("customer", stripe_customer), id, "card"),
-    };
-    request
+        .parameter("metadata[workflow]", &new.workflow)
+        .parameter("metadata[order]", new.order.to_string())
         .parameter("payment_method", id)
         // Without this list, the Dashboard's settings decide. They can allow a type that redirects
         // the customer, and each confirmation would then need a `return_url`.
@@ -231,7 +167,6 @@ fn confirmation(intent: &str, method: &PaymentMethod) -> Request {
     let request = Request::new(Method::POST, format!("payment_intents/{intent}/confirm"));
     match method {
         PaymentMethod::Card { .. } => request.parameter("use_stripe_sdk", "true"),
-        PaymentMethod::SavedCard { .. } => request.parameter("off_session", "true"),
         PaymentMethod::SepaDebit {
             ip_address,
             user_agent,

@@ -8,36 +8,32 @@ mod intents;
 mod refunds;
 mod error;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::http::Method;
 use idempotent_runtime::workflow::CallSafety;
+use reqwest::Client;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub(crate) use self::{
-    error::{Decline, StripeError},
-    intents::{Confirmation, Creation, NewIntent, PaymentMethod, Purpose, Status},
+    error::StripeError,
+    intents::{Confirmation, Creation, NewIntent, PaymentMethod, Status},
     refunds::{MAX_REFUND_TIME, RefundStatus},
 };
 
 /// Stripe remembers a key for 24 hours. The last hour is a margin for slow requests and clocks.
 pub(crate) const STRIPE_KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(23));
 
-/// Carries a request to Stripe. Billing adds a rate limit here, and tests use a model of Stripe.
-#[async_trait]
-pub(crate) trait Transport: Send + Sync {
-    /// Returns the body of a 2xx.
-    async fn send(&self, request: Request) -> Result<Value, StripeError>;
-}
+/// Without this header, a setting of the account decides the format of the answers.
+const API_VERSION: &str = "2026-12-16.endive";
 
-pub(crate) struct Request {
-    pub(crate) method: Method,
+struct Request {
+    method: Method,
     /// The part of the path after `/v1/`.
-    pub(crate) path: String,
-    pub(crate) key: Option<String>,
-    pub(crate) parameters: Vec<(String, String)>,
+    path: String,
+    key: Option<String>,
+    parameters: Vec<(String, String)>,
 }
 
 impl Request {
@@ -63,17 +59,39 @@ impl Request {
 
 #[derive(Clone)]
 pub(crate) struct Stripe {
-    transport: Arc<dyn Transport>,
+    client: Client,
+    url: String,
+    secret_key: String,
 }
 
 impl Stripe {
-    pub(crate) fn new(transport: impl Transport + 'static) -> Self {
-        let transport = Arc::new(transport);
-        Self { transport }
+    pub(crate) fn new(client: Client, url: String, secret_key: String) -> Self {
+        Self {
+            client,
+            url,
+            secret_key,
+        }
     }
 
     async fn send<T: DeserializeOwned>(&self, request: Request) -> Result<T, StripeError> {
-        let body = self.transport.send(request).await?;
+        let url = format!("{}/v1/{}", self.url, request.path);
+        let mut builder = match request.method {
+            Method::GET => self.client.get(url).query(&request.parameters),
+            method => self.client.request(method, url).form(&request.parameters),
+        };
+        if let Some(key) = request.key {
+            builder = builder.header("Idempotency-Key", key);
+        }
+        let response = builder
+            .bearer_auth(&self.secret_key)
+            .header("Stripe-Version", API_VERSION)
+            .send()
+            .await
+            .map_err(StripeError::from_network)?;
+        if !response.status().is_success() {
+            return Err(StripeError::from_answer(response).await);
+        }
+        let body: Value = response.json().await.map_err(StripeError::from_network)?;
         serde_json::from_value(body).map_err(StripeError::Unexpected)
     }
 }

@@ -87,7 +87,7 @@ impl World {
             _ => {}
         }
         let mut account = self.account.lock().await;
-        let (mut answer, intent) = match request.call {
+        let (answer, intent) = match request.call {
             Call::FullRefund | Call::PartialRefund => return self.refund(request).await,
             Call::Create => {
                 let request = request.for_emulator();
@@ -103,7 +103,6 @@ impl World {
             _ => (self.change(&mut account, request).await, request.intent()),
         };
         self.refresh(account, &intent).await;
-        translate_payment_error(&mut answer.1);
         answer
     }
 
@@ -203,7 +202,6 @@ impl World {
     /// before it answers the event, so this releases the lock first.
     async fn refresh(&self, account: tokio::sync::MutexGuard<'_, Account>, id: &str) {
         let (_, mut intent) = self.emulator.get(&intent_path(id)).await;
-        translate_payment_error(&mut intent);
         if account.processing.contains(id) {
             intent["status"] = "processing".into();
         }
@@ -212,15 +210,6 @@ impl World {
         if before.is_none_or(|before| before["status"] != intent["status"]) {
             self.webhooks.send(&intent).await;
         }
-    }
-}
-
-/// In the emulator, the error of an intent has no type, and outlasts a cancel.
-fn translate_payment_error(intent: &mut Value) {
-    if intent["status"] == "canceled" {
-        intent["last_payment_error"] = Value::Null;
-    } else if intent["last_payment_error"].is_object() {
-        intent["last_payment_error"]["type"] = "card_error".into();
     }
 }
 

@@ -22,8 +22,8 @@ pub(crate) enum Call {
 pub(crate) enum Fault {
     /// The request gets this status before anybody looks at its key.
     Rejected(u16),
-    /// The payment fails, and its confirmation gets a 402 with this `advice_code`.
-    Declined(&'static str),
+    /// The payment fails, and its confirmation gets a 402 with the code `try_again_later`.
+    TemporaryDecline,
     /// The request runs, and a gateway replaces its answer with a 504.
     LostAnswer,
     Stored500WithEffect,

@@ -108,14 +108,13 @@ async fn answer_with_faults(world: &World, request: &Request, key: Option<String
     let fault = world.faults.next(request.call, is_repeat);
     match fault {
         Some(Fault::Rejected(status)) => return error(status, "rejected"),
-        Some(Fault::Declined(advice_code)) => {
+        Some(Fault::TemporaryDecline) => {
             world
                 .fake_status(&request.intent(), "requires_payment_method")
                 .await;
             let (status, mut body) = error(402, "card_declined");
             body["error"]["type"] = "card_error".into();
             body["error"]["decline_code"] = "try_again_later".into();
-            body["error"]["advice_code"] = advice_code.into();
             return (status, body);
         }
         Some(Fault::FailedRefund | Fault::PendingRefund) => {

@@ -27,10 +27,15 @@ impl Metrics {
         metrics::set_default_local_recorder(&self.0)
     }
 
+    /// The text that Prometheus would scrape.
+    pub(crate) fn scrape(&self) -> String {
+        self.0.handle().render()
+    }
+
     /// The whole part of a value. `series` has its labels, but not the prefix of all names.
     pub(crate) fn value(&self, series: &str) -> Option<u64> {
         let prefix = format!("idempotency_{series} ");
-        let text = self.0.handle().render();
+        let text = self.scrape();
         let value = text.lines().find_map(|line| line.strip_prefix(&prefix))?;
         Some(value.split('.').next()?.parse().unwrap())
     }

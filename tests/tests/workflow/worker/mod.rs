@@ -13,6 +13,7 @@ mod refunds;
 mod transactions;
 mod upgrade;
 mod visibility;
+mod alerts;
 mod metrics;
 mod interference;
 
