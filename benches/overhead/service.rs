@@ -13,7 +13,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{MethodRouter, post},
 };
-use idempotent_runtime::idempotent;
+use idempotent_runtime::{FinishRequestLayer, idempotent};
 use serde::{Deserialize, Serialize};
 
 type Counter = Arc<AtomicU64>;
@@ -146,6 +146,7 @@ impl Variant {
             .route("/bare", post(bare))
             .route("/orders", post(bare))
             .route("/events", post(bare));
+        let finishing = post(guarded).layer(FinishRequestLayer::new());
         vec![
             Self::bare(),
             Self::new("bare_again", post(bare), Key::Absent),
@@ -159,6 +160,8 @@ impl Variant {
             Self::first(),
             Self::new("replay", post(guarded), Key::Known),
             Self::new("key_expr", post(event), Key::InBody),
+            Self::new("no_key_finish", finishing.clone(), Key::Absent),
+            Self::new("first_finish", finishing, Key::Fresh),
         ]
     }
 }

@@ -159,7 +159,14 @@ impl AttributeOptions {
             "crate" => drop(value::<Path>(meta, "a path")?),
             "openapi" => self.has_openapi = value::<LitBool>(meta, "`true` or `false`")?.value,
             "subject" | "key" | "compare" => {
-                let expression = match value(meta, "an expression")? {
+                let mut expression = value(meta, "an expression")?;
+                // `macro_rules!` puts an invisible group around an expression that it passes on.
+                while let Expr::Group(group) = &expression
+                    && let Expr::Tuple(_) | Expr::Group(_) = *group.expr
+                {
+                    expression = (*group.expr).clone();
+                }
+                let expression = match expression {
                     // For `compare = (a, b)`, mistakes in `a` and in `b` are reported separately.
                     Expr::Tuple(tuple) if name == "compare" && !tuple.elems.is_empty() => {
                         tuple.elems.into_iter().collect()

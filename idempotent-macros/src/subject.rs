@@ -8,6 +8,7 @@ use syn::{
     Error, Expr, ExprAsync, ExprAwait, ExprClosure, ExprLit, ExprReturn, ExprTry, ExprTryBlock,
     Item, Lit, Pat,
     ext::IdentExt,
+    parse::Parser as _,
     parse_quote,
     spanned::Spanned,
     visit::Visit,
@@ -19,8 +20,8 @@ use crate::{
     options::{AttributeOptions, example},
 };
 
-/// Returns an error if the expression cannot be evaluated before the handler, or ignores the request.
-/// `has_key` is true if the attribute has the option `key`.
+/// Returns an error if the expression cannot be evaluated before the handler, or ignores the
+/// request. `has_key` is true if the attribute has the option `key`.
 pub(crate) fn find_mistake(
     option: &str,
     expression: &Expr,
@@ -47,7 +48,7 @@ fn explain_missing_argument(option: &str, value: &Expr, arguments: &[Argument]) 
     } else {
         "so a retry with another payload would get the stored response"
     };
-    let cure = if string_of(value).is_some() {
+    let cure = if is_string(value) {
         "remove the quotes"
     } else {
         "take the value from an argument"
@@ -58,30 +59,49 @@ fn explain_missing_argument(option: &str, value: &Expr, arguments: &[Argument]) 
     ))
 }
 
-/// Returns an error message if a `subject` is a literal or a constant that was probably meant to name
-/// the user. Only the sender of a webhook has a constant name.
+/// Returns an error message if a `subject` is a literal or a constant that was probably meant to
+/// name the user. Only the sender of a webhook has a constant name.
 fn explain_constant_subject(value: &Expr, has_key: bool, arguments: &[Argument]) -> Option<String> {
-    let is_quoted_code = string_of(value).is_some_and(|string| {
-        let before_dot = string.split_once('.').map(|(name, _)| name);
-        let mut names = names_in_format_string(&string);
-        names.extend(before_dot.and_then(|name| syn::parse_str(name).ok()));
-        has_any(arguments, &names)
-    });
+    let tokens = value.to_token_stream();
+    let is_quoted_code =
+        !has_any(arguments, &names_in(tokens.clone())) && has_any(arguments, &quoted_names(tokens));
     let cure = if is_quoted_code {
         "remove the quotes, as in `subject = user.id`, or write `subject = format!(\"user:{id}\")`"
     } else if !has_key && is_constant(value, arguments) {
-        "take the subject from an argument, as in `subject = user.id`. For guests, use `shared_scope`"
+        "take the subject from an argument, as in `subject = user.id`. For guests, use \
+         `shared_scope`"
     } else {
         return None;
     };
     Some(format!(
-        "this `subject` is the same for all callers, so they would get each other's responses: {cure}. \
-         If the route has only one caller, write an expression such as `subject = String::from(\"partner\")`"
+        "this `subject` is the same for all callers, so they would get each other's responses: \
+         {cure}. If the route has only one caller, write an expression such as `subject = \
+         String::from(\"partner\")`"
     ))
 }
 
-/// True for a literal, and for a path such as `SENDER` or `Sender::Stripe`. A name in lower case that
-/// is no argument is left to the compiler, which suggests the right spelling.
+/// Returns `user` and `id` for the strings `"user.name"` and `"user:{id}"` in an expression.
+fn quoted_names(tokens: TokenStream) -> Vec<Ident> {
+    let mut names = Vec::new();
+    for token in tokens {
+        match token {
+            TokenTree::Group(group) => names.extend(quoted_names(group.stream())),
+            TokenTree::Literal(literal) => {
+                if let Lit::Str(string) = Lit::new(literal) {
+                    let string = string.value();
+                    let before_dot = string.split_once('.').map(|(name, _)| name);
+                    names.extend(before_dot.and_then(parse_name));
+                    names.extend(names_in_format_string(&string));
+                }
+            }
+            _ => {}
+        }
+    }
+    names
+}
+
+/// True for a literal, and for a path such as `SENDER` or `Sender::Stripe`. A name in lower case
+/// that is no argument is left to the compiler, which suggests the right spelling.
 fn is_constant(value: &Expr, arguments: &[Argument]) -> bool {
     match unwrapped(value) {
         Expr::Lit(_) => true,
@@ -99,20 +119,20 @@ fn is_unit(value: &Expr) -> bool {
     matches!(value, Expr::Tuple(tuple) if tuple.elems.is_empty())
 }
 
-/// The content of a string literal.
-fn string_of(value: &Expr) -> Option<String> {
-    match unwrapped(value) {
+fn is_string(value: &Expr) -> bool {
+    matches!(
+        unwrapped(value),
         Expr::Lit(ExprLit {
-            lit: Lit::Str(string),
+            lit: Lit::Str(_),
             ..
-        }) => Some(string.value()),
-        _ => None,
-    }
+        })
+    )
 }
 
-/// An expression without the parentheses, `&` and `*` around it.
+/// An expression without the parentheses, casts, `&` and `*` around it.
 fn unwrapped(value: &Expr) -> &Expr {
     match value {
+        Expr::Cast(cast) => unwrapped(&cast.expr),
         Expr::Group(group) => unwrapped(&group.expr),
         Expr::Paren(paren) => unwrapped(&paren.expr),
         Expr::Reference(reference) => unwrapped(&reference.expr),
@@ -357,7 +377,8 @@ fn collect_names(tokens: TokenStream, is_in_macro: bool, names: &mut Vec<Ident>)
                 collect_names(group.stream(), is_in_macro || follows("!"), names);
             }
             TokenTree::Literal(literal) if is_in_macro => {
-                for mut name in names_in_format_string(&literal.to_string()) {
+                // `{{` is an escaped brace.
+                for mut name in names_in_format_string(&literal.to_string().replace("{{", "")) {
                     name.set_span(literal.span());
                     names.push(name);
                 }
@@ -382,9 +403,14 @@ fn names_in_format_string(literal: &str) -> Vec<Ident> {
         let part = part.split('}').next().unwrap_or_default();
         for (index, word) in part.split_inclusive(is_end).enumerate() {
             if index == 0 || word.ends_with('$') {
-                names.extend(syn::parse_str::<Ident>(word.trim_end_matches(is_end)));
+                names.extend(parse_name(word.trim_end_matches(is_end)));
             }
         }
     }
     names
+}
+
+/// Also accepts a keyword, because `"{type}"` reads the variable `r#type`.
+fn parse_name(word: &str) -> Option<Ident> {
+    Ident::parse_any.parse_str(word).ok()
 }

@@ -2,8 +2,9 @@
 
 /// Whether the response of a handler is stored.
 ///
-/// By default a 2xx is stored. If the status does not show the outcome, the response can carry its
-/// verdict:
+/// By default a 2xx is stored, unless it comes from an
+/// [error without a status](macro@crate::idempotent#errors-without-a-status). If the status does
+/// not show the outcome, the response can carry its verdict:
 ///
 /// ```
 /// use axum::{Json, response::Redirect};

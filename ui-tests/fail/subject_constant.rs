@@ -28,4 +28,10 @@ async fn quoted_beside_key(Extension(user): Extension<User>, id: String) {}
 #[idempotent(key = id, subject = "shop:{shop}")]
 async fn no_format_beside_key(Path(shop): Path<u32>, id: String) {}
 
+#[idempotent(subject = "user:{id}".to_string())]
+async fn no_format_in_an_expression(Path(id): Path<u32>) {}
+
+#[idempotent(subject = format!("user:{{id}}"))]
+async fn escaped_braces(Path(id): Path<u32>) {}
+
 fn main() {}

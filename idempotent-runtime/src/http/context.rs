@@ -11,7 +11,7 @@ use std::{
 
 use axum::{
     extract::FromRequestParts,
-    http::{Extensions, request::Parts},
+    http::{Extensions, HeaderMap, HeaderValue, request::Parts},
 };
 
 use super::VerdictRule;
@@ -25,10 +25,9 @@ use crate::{
 /// also lets a handler record its response in [its own transaction](crate::guide::own_transaction).
 ///
 /// Make the context an argument of the handler. If the handler extracts the context from a
-/// `Request` instead, or an extractor takes it from a copy of the `Parts`, the context does not know
-/// the key. Then [`key`](Self::key) is `None`, as for a request without a key or a handler without
-/// `#[idempotent]`. To get a key for a call to another service, use a
-/// [`Workflow`](crate::workflow::Workflow).
+/// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None`, as for
+/// a request without a key or a handler without `#[idempotent]`. To get a key for a call to another
+/// service, use a [`Workflow`](crate::workflow::Workflow).
 ///
 /// ```
 /// use idempotent_runtime::{IdempotencyContext, idempotent};
@@ -52,17 +51,41 @@ pub struct IdempotencyContext(Arc<RunContext>);
 /// that a handler below it does not claim the key again. The layer puts this value into the
 /// extensions.
 #[derive(Clone)]
-pub(super) struct BelowLayer;
+pub(super) struct BelowLayer {
+    /// A batch route can copy the extensions to other requests. Their keys tell them apart.
+    key: Option<HeaderValue>,
+}
+
+impl BelowLayer {
+    pub(super) fn new(headers: &HeaderMap, extensions: &Extensions) -> Self {
+        let header = runtime::key_header(runtime::of(extensions));
+        let key = headers.get(header).cloned();
+        Self { key }
+    }
+
+    pub(super) fn is_set(headers: &HeaderMap, extensions: &Extensions) -> bool {
+        let mark = extensions.get::<Self>();
+        mark.is_some_and(|mark| mark.key == Self::new(headers, extensions).key)
+    }
+}
 
 /// The extension in which the extractors of a request find its context.
-struct ContextSlot(Option<IdempotencyContext>);
+struct ContextSlot(IdempotencyContext);
 
-/// A copy of the extensions lacks a context that has not begun. A batch route can give such copies to
-/// several requests. If they shared a context, one handler would record its response under the key of
-/// another.
+/// Until a request has taken the context, each copy of the extensions gets a new one. A batch route
+/// can give such copies to several requests. If they shared a context, one handler would record its
+/// response under the key of another.
 impl Clone for ContextSlot {
     fn clone(&self) -> Self {
-        Self(self.0.clone().filter(IdempotencyContext::has_begun))
+        let Self(context) = self;
+        if context.has_begun() || context.0.is_taken.load(Ordering::Relaxed) {
+            return Self(context.clone());
+        }
+        Self(IdempotencyContext(Arc::new(RunContext {
+            original: Some(context.clone()),
+            has_seen_key: context.0.has_seen_key,
+            ..RunContext::default()
+        })))
     }
 }
 
@@ -76,6 +99,11 @@ struct RunContext {
     /// Set when the handler begins, which is after all extractors. `None` if the request has no
     /// key.
     run: OnceLock<Option<KeyedRun>>,
+    /// True if a request with a key will begin this context after its last extractor.
+    is_taken: AtomicBool,
+    /// The context in the extensions from which those of this request were copied. An earlier
+    /// extractor or middleware of the same request may hold it, so it learns the key too.
+    original: Option<IdempotencyContext>,
     /// True if the request has met an attribute or a second layer below the layer. The response
     /// cannot carry this mark, because a layer in between may replace the response.
     is_guarded_twice: AtomicBool,
@@ -86,6 +114,7 @@ struct RunContext {
 }
 
 /// The key and the claim of a running request.
+#[derive(Clone)]
 #[cfg_attr(
     not(feature = "postgres"),
     expect(dead_code, reason = "only `prepare_record` reads some fields")
@@ -153,13 +182,13 @@ impl IdempotencyContext {
 
     /// Returns the context in the extensions. Ignores the context of another handler that has
     /// passed its request on to this one.
-    pub(super) fn requested(extensions: &Extensions) -> Option<Self> {
+    pub(super) fn requested(headers: &HeaderMap, extensions: &Extensions) -> Option<Self> {
         let context = Self::find(extensions)?;
-        (!context.has_begun() || extensions.get::<BelowLayer>().is_some()).then(|| context.clone())
+        (!context.has_begun() || BelowLayer::is_set(headers, extensions)).then(|| context.clone())
     }
 
     fn find(extensions: &Extensions) -> Option<&Self> {
-        extensions.get::<ContextSlot>()?.0.as_ref()
+        extensions.get().map(|ContextSlot(context)| context)
     }
 
     fn has_begun(&self) -> bool {
@@ -168,8 +197,8 @@ impl IdempotencyContext {
 
     /// Returns the context in the extensions. If there is none, this adds a new one for the
     /// arguments that follow.
-    pub(super) fn of(parts: &mut Parts) -> Self {
-        Self::requested(&parts.extensions).unwrap_or_else(|| {
+    fn of(parts: &mut Parts) -> Self {
+        Self::requested(&parts.headers, &parts.extensions).unwrap_or_else(|| {
             let header = runtime::key_header(runtime::of(&parts.extensions));
             let has_header = !parts.method.is_safe() && parts.headers.contains_key(header);
             let running = Self::find(&parts.extensions).and_then(Self::keyed_run);
@@ -177,14 +206,27 @@ impl IdempotencyContext {
                 has_seen_key: has_header || running.is_some(),
                 ..RunContext::default()
             }));
-            parts.extensions.insert(ContextSlot(Some(context.clone())));
+            parts.extensions.insert(ContextSlot(context.clone()));
             context
         })
     }
 
+    /// Returns the context for a request with a key.
+    pub(super) fn take(parts: &mut Parts) -> Self {
+        let context = Self::of(parts);
+        context.0.is_taken.store(true, Ordering::Relaxed);
+        context
+    }
+
     /// Called when the handler begins. `run` is `None` if the request has no key.
     pub(super) fn begin(&self, run: Option<KeyedRun>) {
-        // This cannot fail: a request runs only once, and no other request has this context.
+        if let Some(original) = &self.0.original
+            && run.is_some()
+            && !original.0.is_taken.load(Ordering::Relaxed)
+        {
+            original.begin(run.clone());
+        }
+        // Only an original can have begun already, with another request of a batch.
         drop(self.0.run.set(run));
     }
 }

@@ -190,13 +190,13 @@ fn without_key(request: &Request, key_source: KeySource) -> Option<Key> {
     if runtime.is_none() {
         warn_of_missing_runtime();
     }
-    if request.extensions().get::<BelowLayer>().is_some() {
-        if let Some(context) = IdempotencyContext::requested(request.extensions()) {
+    let context = || IdempotencyContext::requested(request.headers(), request.extensions());
+    if BelowLayer::is_set(request.headers(), request.extensions()) {
+        if let Some(context) = context() {
             context.mark_guarded_twice();
         }
         return Some(Key::UsedByLayer(request.extensions().get().cloned()));
     }
-    let context = || IdempotencyContext::requested(request.extensions());
     // Some providers call back with GET, and a route may accept any method.
     if key_source == KeySource::Argument {
         return None;
@@ -215,7 +215,8 @@ fn without_key(request: &Request, key_source: KeySource) -> Option<Key> {
     })
 }
 
-/// Finds a header such as `X-Idempotency-Key` or `Idempotence-Token` that the runtime does not know.
+/// Finds a header such as `X-Idempotency-Key` or `Idempotence-Token` that the runtime does not
+/// know.
 fn other_key_header(headers: &HeaderMap, runtime: &Runtime) -> Option<HeaderName> {
     let is_known = |name: &HeaderName| {
         *name == runtime.settings.replay_header
@@ -224,6 +225,8 @@ fn other_key_header(headers: &HeaderMap, runtime: &Runtime) -> Option<HeaderName
     };
     headers
         .keys()
+        // The name goes into the log, and any client can choose it.
+        .filter(|name| name.as_str().len() <= 64)
         .find(|name| name.as_str().contains("idempoten") && !is_known(name))
         .cloned()
 }
@@ -241,7 +244,7 @@ fn read_head(
         return Err(reject_grpc(&parts.extensions, &runtime));
     }
     let max_request_bytes = runtime.settings.max_request_bytes;
-    let context = IdempotencyContext::of(parts);
+    let context = IdempotencyContext::take(parts);
     let mut keyed = KeyedRequest::read(runtime, parts, context, key_source)?;
     if key_source == KeySource::Argument {
         // With the option `key`, such as `key = event.id`, the body is not compared. So the

@@ -35,10 +35,13 @@ const MIDDLEWARE_TIMEOUT: Duration = Duration::from_secs(30);
 /// use axum::{
 ///     Router,
 ///     extract::Request,
+///     http::StatusCode,
 ///     middleware::{Next, from_fn},
 ///     response::Response,
 /// };
 /// use idempotent_runtime::FinishRequestLayer;
+/// use std::time::Duration;
+/// use tower_http::timeout::TimeoutLayer;
 ///
 /// tokio::task_local!(static TENANT: &'static str);
 ///
@@ -46,10 +49,13 @@ const MIDDLEWARE_TIMEOUT: Duration = Duration::from_secs(30);
 ///     TENANT.scope("north", next.run(request)).await
 /// }
 ///
-/// // Each call wraps all earlier ones, so the timeout would follow here.
+/// let limit = Duration::from_secs(30);
+/// let timeout = TimeoutLayer::with_status_code(StatusCode::REQUEST_TIMEOUT, limit);
+/// // Each call wraps all earlier ones, so a request passes them from bottom to top.
 /// let app: Router = Router::new()
 ///     .layer(from_fn(set_tenant))
-///     .layer(FinishRequestLayer::new());
+///     .layer(FinishRequestLayer::new())
+///     .layer(timeout);
 /// # drop(app);
 /// ```
 ///
@@ -61,8 +67,9 @@ const MIDDLEWARE_TIMEOUT: Duration = Duration::from_secs(30);
 /// - **A handler that hangs keeps the lock of its middleware.** So set a timeout on each call that
 ///   it makes.
 ///
-/// This layer makes no route idempotent. It works with [`#[idempotent]`](macro@crate::idempotent) and
-/// with [`IdempotencyLayer`](crate::IdempotencyLayer), and needs no runtime of its own.
+/// This layer makes no route idempotent. It works with [`#[idempotent]`](macro@crate::idempotent)
+/// and with [`IdempotencyLayer`](crate::IdempotencyLayer), and needs no runtime of its own. It does
+/// not wait for work that a handler has passed to [`once`](crate::IdempotencyRuntime::once).
 #[derive(Debug, Clone, Copy, Default)]
 #[must_use = "a layer has no effect until it is added to a router"]
 #[non_exhaustive]
@@ -87,6 +94,23 @@ impl<S> Layer<S> for FinishRequestLayer {
 #[derive(Debug, Clone)]
 pub struct FinishRequestService<S> {
     inner: S,
+}
+
+impl<S> FinishRequestService<S> {
+    /// Returns a reference to the inner service.
+    pub fn get_ref(&self) -> &S {
+        &self.inner
+    }
+
+    /// Returns a mutable reference to the inner service.
+    pub fn get_mut(&mut self) -> &mut S {
+        &mut self.inner
+    }
+
+    /// Returns the inner service.
+    pub fn into_inner(self) -> S {
+        self.inner
+    }
 }
 
 impl<S, B> Service<Request<B>> for FinishRequestService<S>
@@ -128,7 +152,9 @@ impl<T: Send + 'static> Future for FinishRequestFuture<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         let response = ready!(Pin::new(&mut self.response).poll(cx));
-        self.progress = None;
+        if let Some(progress) = self.progress.take() {
+            progress.warn_of_timeout_below();
+        }
         Poll::Ready(response)
     }
 }
@@ -171,7 +197,8 @@ struct Progress {
     state: Mutex<State>,
 }
 
-/// A request can have several handlers, for example if it sends further requests through the router.
+/// A request can have several handlers, for example if it sends further requests through the
+/// router.
 #[derive(Default)]
 struct State {
     /// The name of the last handler that has begun.
@@ -179,6 +206,8 @@ struct State {
     running_handlers: usize,
     last_end: Option<Instant>,
     is_cancelled: bool,
+    /// True if a handler has begun below a second layer, which takes care of the middleware.
+    has_inner_layer: bool,
     /// `drain` waits until these are dropped.
     drain_tokens: Vec<TaskTrackerToken>,
 }
@@ -189,6 +218,19 @@ impl Progress {
         let has_begun = self.state.lock().handler.is_some();
         let mut outer_layers = self.outer.iter();
         has_begun && !outer_layers.any(|outer| outer.state.lock().is_cancelled)
+    }
+
+    /// Called with the response. If a handler still runs, something has dropped its middleware.
+    fn warn_of_timeout_below(&self) {
+        let state = self.state.lock();
+        if state.running_handlers > 0 && !state.has_inner_layer {
+            tracing::warn!(
+                handler = state.handler,
+                "a layer inside of `FinishRequestLayer` has responded while the handler still \
+                 runs, so the middleware below that layer was cancelled: move the timeout outside \
+                 of `FinishRequestLayer`"
+            );
+        }
     }
 
     /// Returns when the last handler has ended [`MIDDLEWARE_TIMEOUT`] ago.
@@ -216,8 +258,8 @@ impl Progress {
     }
 }
 
-/// The [`FinishRequestLayer`]s that a request has passed. This is an extension of the request. It is
-/// weak, so that a copy of the extensions cannot delay `drain`.
+/// The [`FinishRequestLayer`]s that a request has passed. This is an extension of the request. It
+/// is weak, so that a copy of the extensions cannot delay `drain`.
 #[derive(Clone, Default)]
 pub(super) struct FinishingLayers(Weak<Progress>);
 
@@ -229,8 +271,9 @@ impl FinishingLayers {
     /// Tells the layers that a handler runs until the guard is dropped.
     pub(super) fn begin_handler(&self, name: &'static str, engine: &Engine) -> impl Send + use<> {
         let layers: Vec<_> = self.iter().collect();
-        for layer in &layers {
+        for (depth, layer) in layers.iter().enumerate() {
             let mut state = layer.state.lock();
+            state.has_inner_layer |= depth > 0;
             state.handler = Some(name);
             state.running_handlers += 1;
             state.drain_tokens.push(engine.uncounted_runs.token());

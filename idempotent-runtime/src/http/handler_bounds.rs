@@ -201,8 +201,8 @@ fn begins_with_status<E>() -> bool {
     first == Some(type_name::<StatusCode>())
 }
 
-/// Finds out whether `impl IntoResponse` hides a `Result` whose error Axum sends as a 200. The runtime
-/// could not recognize this error.
+/// Finds out whether `impl IntoResponse` hides a `Result` whose error Axum sends as a 200. The
+/// runtime could not recognize this error.
 pub trait CheckHiddenError {
     /// The type of the error, or `()` if it may have a status.
     type Rejected;
@@ -217,8 +217,8 @@ impl<T> CheckHiddenError for Probe<T> {
     type Rejected = ();
 }
 
-/// A `Result` whose error never has a status. The error message below is for the same mistake as that
-/// of [`RedirectWithVerdict`].
+/// A `Result` whose error never has a status. The error message below is for the same mistake as
+/// that of [`RedirectWithVerdict`].
 #[diagnostic::on_unimplemented(
     message = "the compiler can't infer the type of this handler's response",
     label = "this handler never returns a response"
@@ -246,7 +246,8 @@ impl<T, E> HasErrorWithoutStatus for Result<T, Html<E>> {
 /// The compiler shows this error message for an error without a status behind `impl IntoResponse`.
 /// Only `()` implements this trait: it means that the check has found no mistake.
 #[diagnostic::on_unimplemented(
-    message = "Axum sends the error `{Self}` as a 200, so `#[idempotent]` would store it as a success",
+    message = "Axum sends the error `{Self}` as a 200, so `#[idempotent]` would store it as a \
+        success",
     label = "this hides a `Result` whose error has no status",
     note = "give the error a status, e.g. `(StatusCode::BAD_REQUEST, error)`, or a `Verdict`",
     note = "or write the return type as a `Result`, so that the attribute can recognize an `Err`"
@@ -429,8 +430,8 @@ pub fn require_send<F: Future + Send>(future: F) -> F {
     label = "this `subject` can't be formatted as a string",
     note = "the subject is an expression whose type implements `Display`, e.g. `subject = user.id`",
     note = "if the value is an `Option`, reject `None` in an extractor. With `unwrap_or_default()` \
-        all guests could be one user, and `{{:?}}` prints each secret header as `Some(Sensitive)`, so \
-        callers would get each other's responses"
+        all guests could be one user, and `{{:?}}` prints each secret header as `Some(Sensitive)`, \
+        so callers would get each other's responses"
 )]
 pub trait AsSubject: Display {}
 #[diagnostic::do_not_recommend]

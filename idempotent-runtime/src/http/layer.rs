@@ -67,6 +67,7 @@ use crate::{
 ///   [the order of layers](crate::guide::layers).
 /// - By default a 2xx is stored. A 408 or 504 is an unknown outcome, because the handler may have
 ///   been cancelled. Any other response frees the key. A [`Verdict`] changes this.
+/// - Keep a batch route out of the layer if it sends further requests through the router.
 /// - gRPC is not supported. A gRPC request with a key is rejected.
 #[derive(Clone)]
 #[must_use = "a layer has no effect until it is added to a router"]
@@ -119,8 +120,8 @@ impl IdempotencyLayer {
     /// The store of the runtime must be a [`PostgresStore`](crate::PostgresStore). Otherwise a
     /// request with a key gets a 500. While the store is down, it gets a 503, whatever
     /// [`on_store_failure`](Self::on_store_failure) says. The lease is 10 s and the wait is 11 s,
-    /// unless the layer or the settings choose others. After a 408 or 504, the key is free unless the
-    /// handler has committed its record.
+    /// unless the layer or the settings choose others. A 408 or 504 is an ordinary error, so the
+    /// key is free unless the handler has committed its record.
     ///
     /// A success without `prepare_record` is logged as an error. So keep other routes out of this
     /// layer, and return [`Verdict::Release`] from a branch that writes nothing.
@@ -266,7 +267,8 @@ impl IdempotencyLayer {
         };
         let run: HandlerFuture<_> =
             HandlerFuture::new(&options, request, |mut request: Request, _| {
-                request.extensions_mut().insert(BelowLayer);
+                let mark = BelowLayer::new(request.headers(), request.extensions());
+                request.extensions_mut().insert(mark);
                 HandlerCall {
                     values: FromArguments::default(),
                     transaction: None,
@@ -284,6 +286,7 @@ impl fmt::Debug for IdempotencyLayer {
             .field("runtime", &self.runtime)
             .field("name", &self.name)
             .field("ignore", &self.ignore)
+            .field("options", &self.options)
             .finish_non_exhaustive()
     }
 }

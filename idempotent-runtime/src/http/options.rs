@@ -15,7 +15,8 @@ use crate::{
 /// The default lease with `own_transaction`, where a short lease cannot repeat a write.
 const OWN_TRANSACTION_LEASE: Duration = Duration::from_secs(10);
 /// The default wait with `own_transaction`. It outlasts the lease, so one retry is enough after a
-/// crash. The SDKs of Stripe and `OpenAI` retry twice, and the first retry may reach no live replica.
+/// crash. The SDKs of Stripe and `OpenAI` retry twice, and the first retry may reach no live
+/// replica.
 const OWN_TRANSACTION_WAIT: Duration = Duration::from_secs(11);
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.

@@ -39,6 +39,7 @@ pub(super) struct KeyedRequest {
     /// the body itself, so that it can reject the body early.
     pub(super) is_large: bool,
     pub(super) key_source: KeySource,
+    pub(super) has_safe_method: bool,
     scope: Scope,
     caller: Result<Identity, Box<Response>>,
     /// The path and the query.
@@ -108,6 +109,7 @@ impl KeyedRequest {
             verdict_rule: VerdictRule::Attribute(None),
             body: Bytes::new(),
             body_limit: 0,
+            has_safe_method: parts.method.is_safe(),
             is_large: false,
             key_source,
             scope,

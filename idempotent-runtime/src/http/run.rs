@@ -143,13 +143,14 @@ enum Running<F> {
 pub struct HandlerCall<F: Future> {
     /// The values of the options `subject`, `key` and `compare`.
     pub values: FromArguments,
-    /// The transaction that must begin before the handler runs. `None` also in a unit test, which has
-    /// begun the transaction itself.
+    /// The transaction that must begin before the handler runs. `None` also in a unit test, which
+    /// has begun the transaction itself.
     pub transaction: Option<TransactionContext>,
     /// True for an `Err` whose type does not choose a status.
     pub is_error_without_status: fn(&F::Output) -> bool,
-    /// The future is boxed where it is made. A debug build would otherwise copy it to the stack of each
-    /// function that passes it on, and a future of 80 KiB would overflow the stack of a Tokio worker.
+    /// The future is boxed where it is made. A debug build would otherwise copy it to the stack of
+    /// each function that passes it on, and a future of 80 KiB would overflow the stack of a Tokio
+    /// worker.
     pub future: Pin<Box<F>>,
 }
 
@@ -290,8 +291,11 @@ impl Key {
                 if is_required(Some(&keyed.runtime)) {
                     return Err(Problem::ArgumentKeyMissing.response(Some(&keyed.runtime)));
                 }
-                let warnings = &keyed.runtime.warnings;
-                warnings.log_once(options.handler_id(), &Warning::ArgumentKeyMissing);
+                // A sender may check the address of its webhook with a GET, which is no event.
+                if !keyed.has_safe_method {
+                    let warnings = &keyed.runtime.warnings;
+                    warnings.log_once(options.handler_id(), &Warning::ArgumentKeyMissing);
+                }
                 Some(keyed.context)
             }
             Self::Absent {

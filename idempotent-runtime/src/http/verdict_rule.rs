@@ -38,8 +38,8 @@ impl VerdictRule {
                 function: Some(verdict),
                 ..
             } => verdict(response),
-            // A timeout below the layer may have cancelled the handler. With its own transaction, the
-            // release finds out whether it has committed.
+            // A timeout below the layer may have cancelled the handler. With its own transaction,
+            // the release finds out whether it has committed.
             Self::Layer {
                 has_own_transaction: true,
                 ..

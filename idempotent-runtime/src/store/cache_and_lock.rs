@@ -36,8 +36,8 @@ const MIN_EXPIRY: Duration = Duration::from_millis(1);
 
 /// A cache in which a [`LockedStore`] keeps claims and records.
 ///
-/// Implement [`get`](Self::get), [`set`](Self::set) and [`remove`](Self::remove) as `async fn`. If all
-/// replicas share the cache, also implement [`is_shared`](Self::is_shared).
+/// Implement [`get`](Self::get), [`set`](Self::set) and [`remove`](Self::remove) as `async fn`. If
+/// all replicas share the cache, also implement [`is_shared`](Self::is_shared).
 ///
 /// The cache must keep each value until its expiry, even if the cache is full. Otherwise requests
 /// run a second time.
@@ -109,12 +109,13 @@ pub trait Cache: Send + Sync + 'static {
 /// [the lock of the cache](Cache::lock). If the cache has none, the store uses a [`StripedLock`].
 ///
 /// **Replicas must share both the cache and the lock.** With separate caches, a retry on another
-/// replica runs again. With separate locks, two concurrent duplicates both run. So the runtime logs a
-/// warning at start-up, unless [the cache](Cache::is_shared) and
-/// [the lock](DistributedLock::is_shared) both say that they are shared.
+/// replica runs again. With separate locks, two concurrent duplicates both run. So the runtime logs
+/// a warning at start-up, unless [the cache](Cache::is_shared) and [the
+/// lock](DistributedLock::is_shared) both say that they are shared.
 ///
-/// This store has no namespace. If two services use one cache, let your [`Cache`] put the name of the
-/// service before each key. Otherwise one service can skip a webhook that the other has handled.
+/// This store has no namespace. If two services use one cache, let your [`Cache`] put the name of
+/// the service before each key. Otherwise one service can skip a webhook that the other has
+/// handled.
 ///
 /// A lock can expire before its owner has written, for example if a server or this process hangs
 /// for ten seconds. Then two requests with the same key can run. Use another store if that must not
@@ -359,16 +360,26 @@ impl<C: Cache> Store for LockedStore<C> {
     }
 
     fn warn_at_start(&self) {
+        const CACHE: &str = "use a cache that all replicas share, such as a `RedisCache`. If yours \
+            is shared, return true from `Cache::is_shared`";
+        const LOCK: &str = "pass a shared lock, such as a `RedisLock`, to `LockedStore::lock`. A \
+            `RedisCache` has its own, so there remove this call";
         let unshared = match (self.cache.is_shared(), self.lock.is_shared()) {
             (true, true) => return,
-            (false, true) => "its cache, so a retry on another replica runs again",
-            (true, false) => "its lock, so duplicates on two replicas can both run",
-            (false, false) => "its cache or its lock, so a retry on another replica runs again",
+            (false, true) => {
+                format!("its cache, so a retry on another replica runs again: {CACHE}")
+            }
+            (true, false) => {
+                format!("its lock, so duplicates on two replicas can both run: {LOCK}")
+            }
+            (false, false) => format!(
+                "its cache or its lock, so a retry on another replica runs again: {CACHE}. Also \
+                 {LOCK}"
+            ),
         };
         tracing::warn!(
             "a `LockedStore` protects only one process, because other replicas do not share \
-             {unshared}: use a shared cache and a shared lock, such as a `RedisCache` with its own \
-             lock. If your cache is shared, return true from `Cache::is_shared`"
+             {unshared}"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! What the library reports about its work: spans, metrics, warnings, and the failures of background
-//! tasks.
+//! What the library reports about its work: spans, metrics, warnings, and the failures of
+//! background tasks.
 
 pub(crate) mod spans;
 pub(crate) mod warnings;

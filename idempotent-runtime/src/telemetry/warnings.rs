@@ -51,8 +51,8 @@ impl fmt::Display for Warning {
             ),
             Self::ArgumentKeyMissing => f.write_str(
                 "the option `key` has found no key in a request, so the handler runs for each \
-                 delivery of this request: check the expression, such as the name of its header, \
-                 and add the option `required` to reject such requests",
+                 delivery of this request: check the expression, such as the name of its header. \
+                 Unless the key is optional, add the option `required` to reject such requests",
             ),
             Self::OtherKeyHeader { sent, expected } => write!(
                 f,

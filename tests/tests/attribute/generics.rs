@@ -277,6 +277,28 @@ macro_rules! handlers {
 }
 handlers!(order: NewOrder = String::from("all"), number: u32 = 3 + 4);
 
+macro_rules! comparing {
+    ($name:ident($id:ident): $compared:expr) => {
+        #[idempotent(compare = $compared)]
+        async fn $name($id: String) -> String {
+            $id
+        }
+    };
+}
+comparing!(nothing(id): ());
+comparing!(two_values(id): (id.len(), id.trim()));
+
+#[idempotent(compare = format!("{type}"))]
+async fn keyword(r#type: String) {}
+
+#[tokio::test]
+async fn compare_can_come_from_a_macro_and_can_name_a_keyword() {
+    for route in [post(nothing), post(two_values), post(keyword)] {
+        let router = protected(Router::new().route("/", route));
+        Post::json("/", "1").runs_and_replays(&router).await;
+    }
+}
+
 macro_rules! whole {
     ($item:item) => {
         #[idempotent]

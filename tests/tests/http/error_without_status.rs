@@ -6,7 +6,7 @@ use axum::{
     response::{Html, IntoResponse, Response},
     routing::{MethodRouter, post},
 };
-use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict, idempotent};
+use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict, idempotent};
 use idempotent_tests::{
     http::{InMemory, Outcome, keyed, send},
     log::Log,
@@ -106,6 +106,22 @@ async fn a_success_and_an_error_with_a_chosen_status_or_verdict_are_stored() {
         ),
     ] {
         let expected = (Outcome::Replayed(status), 0);
+        assert_eq!(last_outcome(route).await, expected, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_status_decides_if_the_result_is_hidden() {
+    let failed = || Err::<(), _>(OwnError);
+    let layered = post(async move || failed()).layer(IdempotencyLayer::default());
+    for (case, route) in [
+        returning!(impl IntoResponse = Err::<(), _>(OwnError)),
+        returning!((Extension<u8>, ApiResult<()>) = (Extension(1), Err(OwnError))),
+        returning!(ApiResult<ApiResult<()>> = Ok(Err(OwnError))),
+        returning!(Response = Err::<(), _>(OwnError).into_response()),
+        ("the layer", layered),
+    ] {
+        let expected = (Outcome::Replayed(200), 0);
         assert_eq!(last_outcome(route).await, expected, "{case}");
     }
 }

@@ -218,7 +218,8 @@ async fn assert_one_withdrawal(
     server.abort();
 }
 
-/// Counts the requests that have ended or were dropped. Its timeout ends when the handler has begun.
+/// Counts the requests that have ended or were dropped. Its timeout ends when the handler has
+/// begun.
 async fn interruptible(
     State((bank, dropped, how)): State<(Arc<Bank>, Runs, Interruption)>,
     request: Request,
@@ -335,6 +336,23 @@ async fn middleware_that_hangs_is_cancelled_30_seconds_after_the_handler() {
         assert!(!bank.is_locked());
         sleep(HOUR).await;
         assert_eq!((log.with(CANCELLED).len(), bank.seen.lock().len()), (1, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_inside_of_the_layer_is_logged_unless_a_second_layer_is_below_it() {
+    for (has_second_layer, warnings) in [(false, 1), (true, 0)] {
+        let bank = Bank::new(Duration::ZERO);
+        let routes = if has_second_layer {
+            bank.app(post(plain))
+        } else {
+            Router::new().route("/", post(plain)).with_state(bank)
+        };
+        let timeout = TimeoutLayer::with_status_code(StatusCode::REQUEST_TIMEOUT, SECOND);
+        let (app, _) = in_memory(routes.layer(timeout).layer(FinishRequestLayer::new()));
+        let (log, _guard) = Log::begin();
+        send(&app, keyed("/", "k", "")).await.assert_fresh(408);
+        assert_eq!(log.with("move the timeout outside").len(), warnings);
     }
 }
 

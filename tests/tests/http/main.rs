@@ -28,6 +28,7 @@ mod disconnect;
 mod finish_request;
 mod large_futures;
 mod outcome;
+mod copied_parts;
 mod error_without_status;
 mod warnings;
 mod replay;

@@ -51,7 +51,7 @@ fn app(runtime: IdempotencyRuntime) -> Router {
         .route("/refunds", post(Refunds::create))
         .route("/subject", post(with_subject))
         .route("/guests", post(for_guests))
-        .route("/webhook", post(webhook))
+        .route("/webhook", post(webhook).get(webhook))
         .route("/layer", layered)
         .layer(Extension(runtime))
 }
@@ -153,14 +153,22 @@ async fn a_request_that_needs_no_key_is_not_logged() {
     let runtime =
         IdempotencyRuntime::builder(Caller::shared()).scope_headers(["idempotency-scope"]);
     let app = app(runtime.build().unwrap());
-    for name in ["accept", "idempotency-scope", "x-idempotent-replay"] {
+    let too_long = "idempotent-and-so-on-and-so-on-and-so-on-and-so-on-and-so-on-and-so-on";
+    for name in [
+        "accept",
+        "idempotency-scope",
+        "x-idempotent-replay",
+        too_long,
+    ] {
         assert_eq!(warnings(&app, &["/plain"], &[(name, "1")]).await, [""; 0]);
     }
 
     let (log, _guard) = Log::begin();
-    let mut get = request("/plain", &[("x-idempotency-key", "k")]);
-    *get.method_mut() = "GET".parse().unwrap();
-    send(&app, get).await.assert_fresh(200);
+    for path in ["/plain", "/webhook"] {
+        let mut get = request(path, &[("x-idempotency-key", "k")]);
+        *get.method_mut() = "GET".parse().unwrap();
+        send(&app, get).await.assert_fresh(200);
+    }
     assert_eq!(log.with("WARN"), [""; 0]);
 }
 

@@ -68,13 +68,15 @@ async fn one_retry_outlasts_the_lease_of_a_dead_process_unless_a_wait_is_chosen(
     let mut shop = Shop::new().await;
     shop.settings = Settings::default();
     let patient = shop.good_replica().await;
+    shop.settings = Settings::default().wait(Duration::ZERO);
+    let impatient = shop.good_replica().await;
+    shop.settings = Settings::default();
     let _first = Paused::start(&shop, pause_before_statement).await;
     // Nobody renews a claim with another token.
     shop.execute("UPDATE idempotency_records SET token = uuid_send(gen_random_uuid())")
         .await;
 
-    shop.settings = Settings::default().wait(Duration::ZERO);
-    let rejected = shop.good_replica().await.order().await;
+    let rejected = impatient.order().await;
     assert_eq!(rejected.problem(), "urn:idempotency:in-flight");
     patient.order().await.assert_fresh(201);
 }

@@ -73,15 +73,20 @@ async fn each_request_of_a_batch_gets_its_own_response() {
         });
         Json(join_all(replies).await)
     }
-    let shop = Shop::new().await;
-    let app = Router::new()
-        .route("/batch", post(batch))
-        .with_state(shop.good_replica().await.app);
-    let reply = send(&app, keyed("/batch", "k", "")).await;
+    for is_below_layer in [false, true] {
+        let shop = Shop::new().await;
+        let mut app = Router::new()
+            .route("/batch", post(batch))
+            .with_state(shop.good_replica().await.app);
+        if is_below_layer {
+            app = app.layer(IdempotencyLayer::new(shop.runtime().await));
+        }
+        let reply = send(&app, keyed("/batch", "k", "")).await;
 
-    let ids = sqlx::query_scalar("SELECT id::text FROM orders ORDER BY item");
-    let ids: Vec<String> = ids.fetch_all(&shop.pool).await.unwrap();
-    assert_eq!(reply.text(), serde_json::to_string(&ids).unwrap());
+        let ids = sqlx::query_scalar("SELECT id::text FROM orders ORDER BY item");
+        let ids: Vec<String> = ids.fetch_all(&shop.pool).await.unwrap();
+        assert_eq!(reply.text(), serde_json::to_string(&ids).unwrap());
+    }
 }
 
 #[tokio::test]
@@ -100,8 +105,10 @@ async fn a_timeout_below_the_layer_frees_the_key_unless_a_record_is_committed() 
     ) -> Response {
         let attempt = attempt(pool, context, "tea");
         let (mut tx, id) = attempt.insert().await.unwrap();
-        if hangs == "after the commit" {
+        if hangs != "in the transaction" {
             drop(attempt.record(&mut tx, id).await.unwrap());
+        }
+        if hangs == "after the commit" {
             tx.commit().await.unwrap();
         }
         TIMEOUT.notify_one();
@@ -115,6 +122,8 @@ async fn a_timeout_below_the_layer_frees_the_key_unless_a_record_is_committed() 
         .with_state(shop.pool.clone());
     for _ in 0..2 {
         let rolled_back = send(&app, keyed("/", "a", "in the transaction")).await;
+        rolled_back.assert_fresh(504);
+        let rolled_back = send(&app, keyed("/", "c", "after the statement")).await;
         rolled_back.assert_fresh(504);
         let committed = send(&app, keyed("/", "b", "after the commit")).await;
         committed.assert_replayed(201);

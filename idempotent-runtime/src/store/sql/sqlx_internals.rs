@@ -1,9 +1,9 @@
 //! The things for which `sqlx` has no documented API. Even a patch version of `sqlx-core` may
 //! change them, so the weekly job tests transactions with the newest one.
 //!
-//! `depth` and `close` follow from [`Tx::transaction`](crate::Tx::transaction). Applications pass this
-//! `Transaction` to their own functions, so it must own its connection, and `sqlx` then hides the
-//! connection's place in the pool and its savepoints.
+//! `depth` and `close` follow from [`Tx::transaction`](crate::Tx::transaction). Applications pass
+//! this `Transaction` to their own functions, so it must own its connection, and `sqlx` then hides
+//! the connection's place in the pool and its savepoints.
 
 use once_cell::sync::Lazy;
 use sqlx::Database;

@@ -62,17 +62,17 @@ impl Driver for Postgres {
     }
 }
 
-/// With `sslmode=prefer`, which is the default, `sqlx` connects without TLS if it was built without it.
-/// The service may use another driver, which encrypts its connections to the same URL.
+/// With `sslmode=prefer`, which is the default, `sqlx` connects without TLS if it was built without
+/// it. The service may use another driver, which encrypts its connections to the same URL.
 async fn warn_of_plaintext(options: &PgConnectOptions) {
     if matches!(options.get_ssl_mode(), PgSslMode::Prefer)
         && !sqlx_internals::has_tls()
         && let Ok(Ok(true)) = timeout(TIMEOUT, offers_tls(options)).await
     {
         tracing::warn!(
-            "the connections of the idempotency store are not encrypted, although PostgreSQL offers \
-             TLS: turn on the feature `postgres-rustls-aws-lc-rs` or `postgres-rustls-ring` of \
-             `idempotent-runtime`, or add `sslmode=disable` to the URL"
+            "the connections of the idempotency store are not encrypted, although PostgreSQL \
+             offers TLS: turn on the feature `postgres-rustls-aws-lc-rs` or `postgres-rustls-ring` \
+             of `idempotent-runtime`, or add `sslmode=disable` to the URL"
         );
     }
 }
