@@ -60,6 +60,7 @@ async fn handle(pool: &PgPool, url: &str, inbox: Inbox<Postgres>) -> f64 {
     });
     let (stop, stopped) = oneshot::channel::<()>();
     let queue = RabbitMq::new(url, "bench.inbox").expect("an address");
+    let queue = queue.inbox_name("bench");
     let start = Instant::now();
     let consuming = tokio::spawn(queue.run(consumer, async move { drop(stopped.await) }));
     while handled(pool).await < MESSAGES {

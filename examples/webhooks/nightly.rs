@@ -25,10 +25,9 @@ pub(crate) async fn nightly_report(
         .unwrap_or_default()
         .as_secs()
         / 86_400;
-    let report = runtime.once(&format!("nightly-report/{today}"), async move {
-        build(today).await
-    });
-    report.retention(Duration::from_hours(48)).await
+    let key = format!("nightly-report/{today}");
+    let retention = Duration::from_hours(48);
+    runtime.once(&key, retention, move || build(today)).await
 }
 
 async fn build(day: u64) -> io::Result<u64> {

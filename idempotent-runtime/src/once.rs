@@ -26,23 +26,16 @@ pub struct RunOnce<F> {
 }
 
 impl<F> RunOnce<F> {
-    pub(crate) fn new(engine: &Arc<Engine>, name: &str, work: F) -> Self {
-        let key = scope(name);
-        let policy = Policy::new(&engine.settings, "IdempotencyRuntime::once", FOREVER);
+    pub(crate) fn new(engine: &Arc<Engine>, name: &str, retention: Duration, work: F) -> Self {
         Self {
             engine: Arc::clone(engine),
-            key,
-            policy,
+            key: scope(name),
+            policy: Policy {
+                retention: retention.min(FOREVER),
+                ..Policy::new(&engine.settings, "IdempotencyRuntime::once", FOREVER)
+            },
             work,
         }
-    }
-
-    /// How long the key stays taken after a success. With zero, the next call runs the work again.
-    /// More than 100 years mean 100 years. Default: the setting
-    /// [`retention`](crate::Settings::retention) of the runtime.
-    pub fn retention(mut self, retention: Duration) -> Self {
-        self.policy.retention = retention.min(FOREVER);
-        self
     }
 
     /// How long to wait while another call runs the work. After that, the result is
@@ -59,11 +52,12 @@ impl<F> fmt::Debug for RunOnce<F> {
     }
 }
 
-impl<T, E, F> IntoFuture for RunOnce<F>
+impl<T, E, F, Fut> IntoFuture for RunOnce<F>
 where
     T: Serialize + DeserializeOwned + Send + 'static,
     E: Send + 'static,
-    F: Future<Output = Result<T, E>> + Send + 'static,
+    F: FnOnce() -> Fut + Send + 'static,
+    Fut: Future<Output = Result<T, E>> + Send + 'static,
 {
     type Output = Result<T, OnceError<E>>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
@@ -104,12 +98,12 @@ pub(crate) fn storage_key(name: &str) -> StorageKey {
 
 /// Runs the work and stores its result as JSON. The first caller also gets the value as read back
 /// from this JSON, so a type that does not survive storing fails in its first test.
-async fn run<T: Serialize + DeserializeOwned, E>(
+async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, E>>>(
     request: Arc<Request>,
     mut lease: Lease,
-    work: impl Future<Output = Result<T, E>>,
+    work: impl FnOnce() -> Fut,
 ) -> Result<T, OnceError<E>> {
-    let value = match work.await {
+    let value = match work().await {
         Ok(value) => value,
         Err(error) => {
             lease.release().await;

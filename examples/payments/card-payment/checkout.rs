@@ -7,7 +7,7 @@ use axum::{
 };
 use idempotent_runtime::{
     BoxError, Tx, idempotent,
-    workflow::{StepError, Steps, Workflow},
+    workflow::{Skipped, StepError, Steps, Workflow},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -116,9 +116,9 @@ impl Checkout {
             .skip_if_cancelled()
             .await?;
         let charge_id = match charge {
-            Some(Charge::Paid(id)) => id,
-            Some(Charge::Declined) => return Ok(Outcome::Declined),
-            None => return Ok(Outcome::Cancelled),
+            Ok(Charge::Paid(id)) => id,
+            Ok(Charge::Declined) => return Ok(Outcome::Declined),
+            Err(Skipped) => return Ok(Outcome::Cancelled),
         };
 
         // After an `Err` the parcel may be on its way, so only a result leads to the refund.
@@ -132,7 +132,7 @@ impl Checkout {
             .no_effect_if(CallError::had_no_effect)
             .skip_if_cancelled()
             .await?;
-        if shipment == Some(Shipment::Sent) {
+        if shipment == Ok(Shipment::Sent) {
             return Ok(Outcome::Shipped);
         }
 

@@ -6,7 +6,7 @@ use idempotent_runtime::{
     BoxError,
     workflow::{
         CallSafety::{self, KeyValidFor, SafeToRepeat},
-        PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+        PaymentOutcome, PaymentStatus, Skipped, StepError, Steps, Workflow,
     },
 };
 use serde::{Deserialize, Serialize};
@@ -101,7 +101,7 @@ impl Checkout {
             // After an operator's Cancel, the customer must not get another link.
             .skip_if_cancelled()
             .await?;
-        if closed.is_none() {
+        if closed == Err(Skipped) {
             steps
                 .call("mark-cancelled", &self.order, SafeToRepeat, |_key| {
                     shop.orders.mark_cancelled(self.order)
@@ -121,7 +121,7 @@ impl Checkout {
             .no_effect_if(warehouse::had_no_effect)
             .skip_if_cancelled()
             .await?;
-        if shipment != Some(Shipment::Sent) {
+        if shipment != Ok(Shipment::Sent) {
             return Ok(false);
         }
         steps

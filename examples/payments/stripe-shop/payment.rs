@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use axum::{Json, http::StatusCode};
-use idempotent_runtime::workflow::{CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps};
+use idempotent_runtime::workflow::{
+    CallSafety, PaymentOutcome, PaymentStatus, Skipped, StepError, Steps,
+};
 use serde_json::json;
 
 use crate::{
@@ -44,9 +46,9 @@ pub(crate) async fn collect(
         .skip_after(MAX_CHARGE_DELAY)
         .await?;
     let intent = match created {
-        Some(Creation::Created(intent)) => intent,
-        Some(Creation::Declined) => return Ok(None),
-        Some(Creation::Invalid) | None => {
+        Ok(Creation::Created(intent)) => intent,
+        Ok(Creation::Declined) => return Ok(None),
+        Ok(Creation::Invalid) | Err(Skipped) => {
             report_lost_sale(order);
             return Ok(None);
         }
@@ -65,7 +67,7 @@ pub(crate) async fn collect(
         .no_effect_if(StripeError::had_no_effect)
         .skip_after(MAX_CHARGE_DELAY)
         .await?;
-    if confirmation == Some(Confirmation::RequiresAction) {
+    if confirmation == Ok(Confirmation::RequiresAction) {
         // The new state makes the page show a button for 3-D Secure.
         steps
             .transaction("authenticating", async |tx| {
@@ -89,8 +91,8 @@ pub(crate) async fn collect(
     }
     match (confirmation, method) {
         // The bank or the customer has ended this payment.
-        (Some(Confirmation::Declined | Confirmation::RequiresAction), _)
-        | (Some(Confirmation::Pending), PaymentMethod::SepaDebit { .. }) => {}
+        (Ok(Confirmation::Declined | Confirmation::RequiresAction), _)
+        | (Ok(Confirmation::Pending), PaymentMethod::SepaDebit { .. }) => {}
         _ => report_lost_sale(order),
     }
     Ok(None)

@@ -4,7 +4,7 @@
 use axum::{Json, http::StatusCode};
 use idempotent_runtime::{
     BoxError, Tx,
-    workflow::{Steps, Workflow},
+    workflow::{Skipped, Steps, Workflow},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -67,8 +67,8 @@ impl Workflow for Purchase {
             .skip_if_cancelled()
             .await?;
         match shipment {
-            Some(Shipment::Sent) => announce(shop, steps, order).await,
-            Some(Shipment::Refused) | None => refund(shop, steps, order, &intent).await,
+            Ok(Shipment::Sent) => announce(shop, steps, order).await,
+            Ok(Shipment::Refused) | Err(Skipped) => refund(shop, steps, order, &intent).await,
         }
     }
 }

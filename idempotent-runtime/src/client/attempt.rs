@@ -135,6 +135,12 @@ impl HttpAttempt {
         error.is_some_and(|error| !error.is_middleware() && !error.is_status())
     }
 
+    pub(super) fn is_final_success(&self) -> bool {
+        let response = self.result.as_ref();
+        self.decision == RetryDecision::Final
+            && response.is_ok_and(|response| response.status().is_success())
+    }
+
     pub(super) fn is_timeout(&self) -> bool {
         self.result.as_ref().is_err_and(Error::is_timeout)
     }

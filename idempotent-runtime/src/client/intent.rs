@@ -9,7 +9,10 @@ use reqwest::{Body, Method, Request, Response, Url};
 use reqwest_middleware::ClientWithMiddleware;
 use serde::{Deserialize, Serialize};
 
-use super::retry::{KEY_HEADER, LostAt, find_key};
+use super::{
+    retry::{KEY_HEADER, find_key},
+    unfinished::LostAt,
+};
 use crate::{
     clock,
     error::{Error, ErrorKind},

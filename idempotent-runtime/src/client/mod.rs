@@ -83,6 +83,9 @@
 //! server gets another key, and does the work again. A middleware that sets the key must be added
 //! before [`Retry`].
 //!
+//! If the code that sends the request can itself run twice, it needs its own key. In the handler of
+//! a message, use the message id. In a workflow, use the key of the step.
+//!
 //! **Use [`Retry`] only for servers that support idempotency keys.** Other servers do the work
 //! again for each attempt.
 //!
@@ -150,9 +153,11 @@
 //! # Other middlewares
 //!
 //! Add [`Retry`] before middlewares that sign a request or refresh a token: they then run for each
-//! attempt. An error of such a middleware is final. **A middleware that was added before [`Retry`]
-//! must not send a request again**, because each time the request gets a new key, and the work can
-//! be done twice. If you need such a middleware, give the request your own key.
+//! attempt. An error of such a middleware is final.
+//!
+//! A middleware that was added before [`Retry`] may send a request again, for example after a 401.
+//! The request keeps its key until it has had a final 2xx, if its method, URL and body are the
+//! same. For this, the middleware must pass on the `extensions` that it got, and not new ones.
 //!
 //! If a server recognizes its callers by their tokens
 //! ([`Caller::authorization`](crate::Caller::authorization)), a new token is a new caller, and the
@@ -167,6 +172,7 @@
 
 mod intent;
 mod retry;
+mod unfinished;
 mod attempt;
 
 pub use self::{

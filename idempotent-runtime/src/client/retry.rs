@@ -1,18 +1,20 @@
 //! The middleware that sends a request until it has a final response, always with the same key and
 //! body.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::http::{Extensions, HeaderMap, HeaderName};
-use parking_lot::Mutex;
 use reqwest::{Request, Response};
 use reqwest_middleware::{Error, Middleware, Next};
 use tokio::time::sleep;
 
-use super::attempt::{AttemptContext, HttpAttempt, REPLAY_HEADER, RetryDecision};
+use super::{
+    attempt::{AttemptContext, HttpAttempt, REPLAY_HEADER, RetryDecision},
+    unfinished::{RequestId, Unfinished},
+};
 use crate::{
-    clock::{self, Instant},
+    clock,
     error::{self, ErrorKind},
     key::{self, IdempotencyKey},
     settings::{at_least, in_bounds},
@@ -26,10 +28,6 @@ pub(super) static KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-
 const MIN_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_hours(1);
 const MIN_TIMEOUT: Duration = Duration::from_millis(1);
-
-/// The end of the last attempt without a response. The server may still work on this attempt, and
-/// answer the next one with a 409. So the client retries a 409 for a while after this time.
-pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 
 /// A middleware for `reqwest` that sends a request until it has a final response, always with the
 /// same key and the same body. See the [module](super).
@@ -166,6 +164,7 @@ impl Retry {
         &self,
         request: &mut Request,
         extensions: &Extensions,
+        random_key: IdempotencyKey,
     ) -> Result<Option<IdempotencyKey>, error::Error> {
         if request.method().is_safe() {
             return Ok(None);
@@ -176,7 +175,7 @@ impl Retry {
             return Ok(sent);
         }
         let own = find_key(headers, &KEY_HEADER)?.or_else(|| extensions.get().cloned());
-        let key = own.unwrap_or_else(IdempotencyKey::unique);
+        let key = own.unwrap_or(random_key);
         headers.remove(&KEY_HEADER);
         headers.insert(&self.header, key.to_header());
         Ok(Some(key))
@@ -203,11 +202,15 @@ impl Middleware for Retry {
         next: Next<'_>,
     ) -> Result<Response, Error> {
         self.check_options().map_err(Error::middleware)?;
+        let id = RequestId::of(&request);
+        let Unfinished {
+            random_key,
+            lost_at,
+        } = id.begin(extensions);
         let key = self
-            .add_key(&mut request, extensions)
+            .add_key(&mut request, extensions, random_key)
             .map_err(Error::middleware)?;
         let key_end = key.as_ref().map(key_end);
-        let lost_at = extensions.get::<LostAt>().cloned().unwrap_or_default();
         let timeout = request.timeout().copied().unwrap_or(self.timeout);
         let start = clock::now();
         let mut may_be_received = lost_at.lock().is_some();
@@ -241,6 +244,9 @@ impl Middleware for Retry {
             if attempt.decision != RetryDecision::Retry || is_over {
                 if attempt.decision == RetryDecision::Retry || attempt.is_error() {
                     log_end(&request, key_end, &attempt, attempts, may_be_received);
+                }
+                if attempt.is_final_success() {
+                    id.finish(extensions);
                 }
                 let is_stopped = attempt.is_timeout() && start.elapsed() >= self.deadline;
                 let last = previous.filter(|_| is_stopped).unwrap_or(attempt);

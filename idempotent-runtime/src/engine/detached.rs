@@ -35,7 +35,8 @@ impl<T: Send + 'static> Detached<T> {
         self.future = None;
     }
 
-    /// If the future has begun and not ended, passes it to `wrap`, and runs the result in a new task.
+    /// If the future has begun and not ended, passes it to `wrap`, and runs the result in a new
+    /// task.
     pub(crate) fn spawn<F>(&mut self, wrap: impl FnOnce(BoxFuture<'static, T>) -> F)
     where
         F: Future<Output: Send> + Send + 'static,

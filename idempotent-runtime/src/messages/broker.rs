@@ -14,11 +14,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{
-    consumer::Consumer,
-    message::Message,
-    outcome::{Cause, Failure},
-};
+use super::{consumer::Consumer, message::Message, outcome::Failure};
 use crate::{
     clock,
     error::{Error, ErrorKind},
@@ -60,6 +56,70 @@ pub(super) enum Order {
     Strict,
 }
 
+/// Checks that a queue gets the consumer that belongs to it. `broker` is the type that has the name
+/// `queue`, and `inbox_name` is the value of its setter.
+///
+/// # Errors
+///
+/// The inbox of the consumer has another name.
+pub(super) fn check_inbox_name<DB: SqlDatabase>(
+    broker: &str,
+    queue: &str,
+    inbox_name: Option<&str>,
+    consumer: &Consumer<DB>,
+) -> Result<(), Error> {
+    let (expected, found) = (inbox_name.unwrap_or(queue), &consumer.inbox.consumer);
+    if expected == found {
+        return Ok(());
+    }
+    let message = format!(
+        "the queue `{queue}` expects the inbox `{expected}`, but its consumer has the inbox \
+         `{found}`. Two consumers with one inbox would skip each other's events, and replicas with \
+         different inboxes would repeat them. If you have renamed the queue, or if this consumer \
+         also reads a second broker, call `{broker}::inbox_name({found:?})`. Only if this is a new \
+         consumer, give it a new inbox with the name of its queue. Do not rename an inbox that is \
+         in use, because that repeats events"
+    );
+    Err(Error::new(ErrorKind::Configuration, message))
+}
+
+/// Warns of each handler whose event type matches none of the `patterns` of the bindings. This is
+/// no error, because a routing key may differ from the type.
+pub(super) fn warn_of_unbound_handlers<DB: SqlDatabase>(
+    consumer: &Consumer<DB>,
+    patterns: &[&str],
+) {
+    for event_type in consumer.event_types() {
+        let words: Vec<_> = event_type.split('.').collect();
+        let is_bound = |pattern: &&str| {
+            // Only a topic exchange reads the key. For the others, it is usually left empty.
+            pattern.is_empty() || matches(&pattern.split('.').collect::<Vec<_>>(), &words)
+        };
+        if !patterns.iter().any(is_bound) {
+            tracing::warn!(
+                consumer = consumer.inbox.consumer,
+                "the handler for `{event_type}` may receive nothing, because a call of `bind` \
+                 removes all default bindings, and no binding matches this type: call `bind` for \
+                 it too"
+            );
+        }
+    }
+}
+
+/// `*` stands for one word. The `#` of RabbitMQ stands for any number of words, and the `>` of NATS
+/// for at least one.
+fn matches(pattern: &[&str], words: &[&str]) -> bool {
+    match (pattern, words) {
+        ([], []) | ([">"], [_, ..]) => true,
+        (["#", rest @ ..], _) if matches(rest, words) => true,
+        (["#", ..], [_, others @ ..]) => matches(pattern, others),
+        ([first, rest @ ..], [word, others @ ..]) => {
+            (*first == "*" || first == word) && matches(rest, others)
+        }
+        _ => false,
+    }
+}
+
 /// The attempts to subscribe to a broker.
 #[derive(Default)]
 pub(super) struct Attempts {
@@ -89,8 +149,8 @@ impl Attempts {
         }
         if self.rejections == MAX_REJECTIONS {
             let message = format!("{subscriber} cannot start");
-            let error =
-                Error::new(ErrorKind::Configuration, message).with_source(Cause(failure.clone()));
+            let error = Error::new(ErrorKind::Configuration, message)
+                .with_source(failure.clone().into_error());
             // Also logged, because nobody may wait for the result of a spawned consumer.
             tracing::error!("{error:#}");
             return Err(error);
@@ -193,7 +253,7 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
                 if !is_waiting {
                     tracing::warn!(
                         task = "consumer",
-                        "the {message:?} waits for the database: {failure}"
+                        "the {message} waits for the database: {failure}"
                     );
                 }
             } else {
@@ -211,7 +271,7 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
         let failure = &failed.failure;
         let Some(backoff) = failed.backoff else {
             metrics::inbox("inbox.dead_lettered");
-            tracing::error!("the {message:?} is now a dead letter: {failure}");
+            tracing::error!("the {message} is now a dead letter: {failure}");
             return;
         };
         self.report_retry(message, failure, backoff);
@@ -221,7 +281,7 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
         // A message without a handler is redelivered until a replica has one, so only
         // the first time is logged.
         if self.consumer.handles(&message.event_type) || message.unhandled_for == backoff {
-            tracing::warn!("the {message:?} is delivered again in {backoff:.1?}: {failure}");
+            tracing::warn!("the {message} is delivered again in {backoff:.1?}: {failure}");
         }
     }
 

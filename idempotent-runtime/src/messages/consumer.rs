@@ -117,7 +117,8 @@ pub struct Delivery<E> {
     /// The event.
     pub event: E,
     /// The message of the event. Its id stays the same if the message is redelivered. So use
-    /// the id as the idempotency key if you call another service.
+    /// the id as the idempotency key if you call another service. The client middleware `Retry`
+    /// does not do this by itself: it would choose a new key for each delivery.
     pub message: Message,
 }
 
@@ -303,7 +304,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         self.conflict.map_or(Ok(()), |event_type| {
             Err(Error::new(ErrorKind::Configuration, format!(
                 "the consumer `{}` has two handlers for `{event_type}`: put both into one handler, \
-                 or add the second one to another consumer",
+                 or add the second one to another consumer whose inbox has its own name",
                 self.inbox.consumer
             )))
         })
@@ -343,7 +344,9 @@ impl<E> Deref for Delivery<E> {
 
 impl<DB: SqlDatabase> fmt::Debug for Consumer<DB> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let events: Vec<_> = self.event_types().collect();
-        write!(f, "Consumer `{}` of {events:?}", self.inbox.consumer)
+        f.debug_struct("Consumer")
+            .field("inbox", &self.inbox.consumer)
+            .field("event_types", &self.handlers.keys())
+            .finish_non_exhaustive()
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{
     database::{Statement, Value, statement},
     outbox::Outbox,
-    outcome::{Cause, Failure},
+    outcome::Failure,
 };
 use crate::{
     clock,
@@ -311,7 +311,7 @@ impl EventRow {
 }
 
 fn parse<T: DeserializeOwned>(rows: Result<Vec<String>, Failure>) -> Result<Vec<T>, Error> {
-    rows.map_err(Cause)
+    rows.map_err(Failure::into_error)
         .map_err(unusable)?
         .iter()
         .map(|row| serde_json::from_str(row).map_err(|error| unusable(describe_json_error(&error))))

@@ -12,7 +12,11 @@ use super::{
     outcome::{Failure, Outcome},
     publisher::Publisher,
 };
-use crate::{error::Error, store::SqlDatabase, telemetry::metrics};
+use crate::{
+    error::{Error, ErrorKind},
+    store::SqlDatabase,
+    telemetry::metrics,
+};
 
 /// If the bus has no consumers, an event is redelivered after this backoff.
 const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
@@ -35,7 +39,7 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
 /// use idempotent_runtime::messages::{Consumer, Delivery, Event, InProcessBus, Inbox, Outbox, Relay};
-/// use idempotent_runtime::messages::{MessageBusSettings, Transport};
+/// use idempotent_runtime::messages::MessageBusSettings;
 /// use serde::{Deserialize, Serialize};
 /// # use sqlx::sqlite::SqlitePoolOptions;
 ///
@@ -55,8 +59,8 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 /// # Inbox::migrate(&pool).await?;
 /// # let (done, invoiced) = tokio::sync::oneshot::channel();
 /// # let done = std::sync::Mutex::new(Some(done));
-/// let settings = MessageBusSettings::default().enable_inbox(true);
-/// let inbox = Inbox::from_settings(pool.clone(), "billing", &settings, Transport::InProcess).await?;
+/// let settings = MessageBusSettings::default();
+/// let inbox = Inbox::new(pool.clone(), "billing").await?;
 /// let billing = Consumer::new(inbox, settings)?.on(move |placed: Delivery<OrderPlaced>, tx| {
 ///     // .. write the invoice through `tx`
 /// #   drop(tx);
@@ -80,17 +84,13 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 ///
 /// # Duplicates
 ///
-/// With this bus, [`Inbox::from_settings`](super::Inbox::from_settings) creates an inbox that is
-/// off by default. Then a handler can run twice for one event:
+/// A consumer needs its [`Inbox`](super::Inbox) even without a broker, because the relay delivers
+/// an event again in these cases:
 ///
 /// - The process dies before the event is deleted from the outbox.
 /// - Another consumer of the event fails.
 /// - A handler on SQLite writes for longer than the [lease](super::Relay::try_lease) of the relay,
 ///   and a second relay takes the event over. The first relay cannot renew the lease meanwhile.
-///
-/// If a second run would do harm, turn the inbox on with
-/// [`enable_inbox`](crate::messages::MessageBusSettings::enable_inbox), or create it with
-/// [`Inbox::new`](super::Inbox::new).
 #[derive(Debug, Clone, Default)]
 pub struct InProcessBus {
     consumers: Vec<Arc<dyn Subscriber>>,
@@ -100,6 +100,8 @@ pub struct InProcessBus {
 /// with different databases.
 #[async_trait]
 trait Subscriber: Debug + Send + Sync {
+    fn inbox_name(&self) -> &str;
+
     fn handles(&self, event_type: &str) -> bool;
 
     async fn deliver(&self, message: &Message) -> Outcome;
@@ -109,6 +111,10 @@ trait Subscriber: Debug + Send + Sync {
 
 #[async_trait]
 impl<DB: SqlDatabase> Subscriber for Consumer<DB> {
+    fn inbox_name(&self) -> &str {
+        &self.inbox.consumer
+    }
+
     fn handles(&self, event_type: &str) -> bool {
         self.handles(event_type)
     }
@@ -146,10 +152,22 @@ impl InProcessBus {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration) if the consumer has two handlers for one
-    /// event type.
+    /// [`Configuration`](ErrorKind::Configuration) if the consumer has two handlers for one event
+    /// type, or if the inbox of another consumer has the same name.
     pub fn try_subscribe<DB: SqlDatabase>(mut self, consumer: Consumer<DB>) -> Result<Self, Error> {
         consumer.check()?;
+        let name = consumer.inbox_name();
+        if self
+            .consumers
+            .iter()
+            .any(|other| other.inbox_name() == name)
+        {
+            let message = format!(
+                "two consumers of the bus have the inbox `{name}`, so one would skip the events \
+                 that the other has handled: give the new consumer an inbox with its own name"
+            );
+            return Err(Error::new(ErrorKind::Configuration, message));
+        }
         self.consumers.push(Arc::new(consumer));
         Ok(self)
     }

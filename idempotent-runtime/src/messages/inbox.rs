@@ -14,10 +14,13 @@ use super::{
 use crate::{
     clock::{self, FOREVER, Instant},
     error::{Error, ErrorKind},
-    settings::{IsolationLevel, MessageBusSettings, Transport, in_bounds},
+    settings::{IsolationLevel, MessageBusSettings, in_bounds},
     store::{
         Migration, SqlDatabase, Table,
-        sql::{Schema, SqlPool as _, SqlTable, migration_file, migration_functions},
+        sql::{
+            Columns, FromColumns, Schema, SqlPool as _, SqlTable, migration_file,
+            migration_functions,
+        },
     },
     telemetry::background::BackgroundTask,
     transaction::{Tx, TxOwner},
@@ -33,6 +36,7 @@ const CHECK: Statement = statement!("inbox_check.sql" in "sql");
 /// Returns 1 if the message is new. Returns no row if its id is stored already, or if another
 /// message has reported the same [fact](super::Event::fact), such as `order-17-placed`.
 const INSERT: &str = include_str!("sql/inbox_insert.sql");
+const FIND_TYPE: Statement = Statement::common(include_str!("sql/inbox_find_type.sql"));
 /// `ARRAY` makes PostgreSQL run the inner `SELECT` only once, so that its `LIMIT` holds.
 /// `SKIP LOCKED` leaves out rows that another replica is deleting.
 const PURGE: Statement = statement!("inbox_purge.sql" in "sql");
@@ -53,11 +57,11 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 /// `process` skips the message. In both cases, acknowledge the message after `process` has
 /// returned.
 ///
-/// Clones are cheap, and share the connection pool.
+/// Clones are cheap, and are the same inbox. So do not give clones to two consumers.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
-/// use idempotent_runtime::messages::{Inbox, Message};
+/// use idempotent_runtime::messages::{Failure, Inbox, Message};
 /// # use sqlx::sqlite::SqlitePoolOptions;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -73,10 +77,7 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 ///         let insert = sqlx::query("INSERT INTO invoices (order_id) VALUES (17)");
 ///         insert.execute(&mut *tx).await.map(drop)
 ///     });
-///     let is_first = processed
-///         .await
-///         .map_err(|failure| failure.to_string())?
-///         .is_some();
+///     let is_first = processed.await.map_err(Failure::into_error)?.is_some();
 ///     assert_eq!(is_first, delivery == 1);
 /// }
 /// # Ok(())
@@ -110,6 +111,9 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// Opens the inbox of the consumer with this name. Each consumer has its own entries in the
     /// table. So if two consumers get the same message, each of them handles it once.
     ///
+    /// Each consumer needs its own name. The name must be the same in all replicas, and must never
+    /// change, because the inbox knows no earlier message under a new name.
+    ///
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the name is empty or longer than 255 bytes.
@@ -130,10 +134,9 @@ impl<DB: SqlDatabase> Inbox<DB> {
         Ok(inbox)
     }
 
-    /// Opens the inbox like [`new`](Self::new) if the setting
-    /// [`enable_inbox`](MessageBusSettings::enable_inbox) is on. Otherwise creates an inbox that
-    /// [skips no duplicates](NoopInbox). By default the setting is on with a broker, and off with
-    /// an [`InProcessBus`](super::InProcessBus). For a custom table, call
+    /// Opens the inbox like [`new`](Self::new), unless the setting
+    /// [`enable_inbox`](MessageBusSettings::enable_inbox) is `false`. Then this logs a warning, and
+    /// creates an inbox that [skips no duplicates](NoopInbox). For a custom table, call
     /// [`with_table`](Self::with_table) if [`MessageBusSettings::is_inbox_enabled`] is true.
     ///
     /// # Errors
@@ -143,18 +146,15 @@ impl<DB: SqlDatabase> Inbox<DB> {
         pool: Pool<DB>,
         consumer: &str,
         settings: &MessageBusSettings,
-        transport: Transport,
     ) -> Result<Self, Error> {
-        if settings.is_inbox_enabled(transport) {
+        if settings.enable_inbox {
             return Self::new(pool, consumer).await;
         }
-        if transport == Transport::Broker {
-            tracing::warn!(
-                consumer,
-                "the inbox is off, so a message that the broker delivers twice is handled twice: \
-                 remove `enable_inbox = false`, unless all handlers may run twice for one message"
-            );
-        }
+        tracing::warn!(
+            consumer,
+            "the inbox is off, so a message that is delivered twice is handled twice: remove \
+             `enable_inbox = false`, unless all handlers may run twice for one message"
+        );
         NoopInbox::new(pool, consumer)
     }
 
@@ -207,7 +207,9 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// # Errors
     ///
     /// The handler or the database has failed. [`Permanent`](Failure::Permanent): the id, the type
-    /// or the fact of the message is empty, longer than 255 bytes, or has control characters.
+    /// or the fact of the message is empty, longer than 255 bytes, or has control characters. Or
+    /// the inbox knows the id with another type of event. For the operator `?`, convert the failure
+    /// with [`Failure::into_error`].
     pub async fn process<T, E, H, F>(
         &self,
         message: &Message,
@@ -262,7 +264,30 @@ impl<DB: SqlDatabase> Inbox<DB> {
             .database
             .begin(self.handler_timeout, self.isolation, insert)
             .await?;
-        Ok(begun.map(|(tx, transaction)| InboxTransaction { tx, transaction }))
+        let Some((tx, transaction)) = begun else {
+            return self.check_duplicate(message).await.map(|()| None);
+        };
+        Ok(Some(InboxTransaction { tx, transaction }))
+    }
+
+    /// Fails if a message was not inserted, although it is neither a duplicate nor a repeated fact.
+    async fn check_duplicate(&self, message: &Message) -> Outcome {
+        let values = [Value::Text(&self.consumer), Value::Text(&message.id)];
+        let stored = self.database.read(FIND_TYPE, &values, DB::fetch).await?;
+        match stored.first() {
+            Some(StoredType(stored)) if *stored != message.event_type => {
+                Err(Failure::permanent(format!(
+                    "the inbox knows the id of this `{}` from a `{stored}`: publish this message \
+                     with its own id, unless it is the same event",
+                    message.event_type
+                )))
+            }
+            None if message.fact.is_none() => Err(Failure::temporary(
+                "the inbox has neither stored nor found the id of the message. Either a purge has \
+                 just deleted it, or a trigger on the table skips rows",
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Deletes the message ids of this consumer that are older than the
@@ -271,12 +296,16 @@ impl<DB: SqlDatabase> Inbox<DB> {
     ///
     /// # Errors
     ///
-    /// The database has failed. [`Permanent`](Failure::Permanent): the retention is out of bounds.
-    pub async fn purge(&self) -> Result<u64, Failure> {
-        self.check_retention()
-            .map_err(|error| Failure::permanent(error.to_string()))?;
+    /// [`Configuration`](ErrorKind::Configuration): the retention is out of bounds.
+    /// [`Store`](ErrorKind::Store): the database has failed.
+    pub async fn purge(&self) -> Result<u64, Error> {
+        self.check_retention()?;
+        let failed = |failure: Failure| {
+            Error::new(ErrorKind::Store, "the inbox cannot be purged")
+                .with_source(failure.into_error())
+        };
         let mut all = 0;
-        while let purged @ 1.. = self.purge_batch().await? {
+        while let purged @ 1.. = self.purge_batch().await.map_err(failed)? {
             all += purged;
         }
         Ok(all)
@@ -349,6 +378,15 @@ impl<DB: SqlDatabase> Clone for Inbox<DB> {
             next_purge: Arc::clone(&self.next_purge),
             purge_task: Arc::clone(&self.purge_task),
         }
+    }
+}
+
+/// The row of [`FIND_TYPE`].
+struct StoredType(String);
+
+impl FromColumns for StoredType {
+    fn from_columns(row: &impl Columns) -> sqlx::Result<Self> {
+        row.column("event_type").map(Self)
     }
 }
 

@@ -205,7 +205,7 @@ impl<DB: SqlDatabase> Leases<DB> {
         let Some(message) = self.suspects.remove(&id).filter(|_| is_leased) else {
             return Ok(Batch::new());
         };
-        tracing::warn!("the {message:?} is published alone, because it may crash the process");
+        tracing::warn!("the {message} is published alone, because it may crash the process");
         self.running.insert(id, Running::new(&message, true));
         Ok(vec![(id, message)])
     }
@@ -242,11 +242,11 @@ impl<DB: SqlDatabase> Leases<DB> {
         if backoff.is_none() {
             metrics::outbox_dead_letter();
             tracing::error!(
-                "the {message:?} has failed and is now a dead letter. To publish it again, use the \
+                "the {message} has failed and is now a dead letter. To publish it again, use the \
                  admin pages or `Outbox::retry`: {failure}"
             );
         } else if is_first || Some(counted.unhandled_for) == backoff {
-            tracing::warn!("the {message:?} has failed and is published again later: {failure}");
+            tracing::warn!("the {message} has failed and is published again later: {failure}");
         }
         self.failed.push(json!({
             "id": id,

@@ -165,6 +165,16 @@ pub(super) fn check_name(kind: &str, name: &str) -> Result<(), Failure> {
 /// Does not show the body and the headers, because they may contain personal data.
 impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Message")
+            .field("id", &self.id)
+            .field("event_type", &self.event_type)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Names the message in a log line, by its id and its type.
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "message {:?} of the type `{}`", self.id, self.event_type)
     }
 }

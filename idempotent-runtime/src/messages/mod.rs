@@ -32,6 +32,9 @@
 //! and `rabbitmq-client` among them), so set the property `message_id` there. Do not use the
 //! delivery tag as the id, because it changes with each delivery. Do not use the correlation id,
 //! because several messages share it. With NATS, set the header `Nats-Msg-Id`.
+//!
+//! Each event needs its own id, so an order number is no id if the order has several events. If the
+//! inbox knows an id with another type of event, the message becomes a dead letter.
 
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
@@ -76,8 +79,8 @@ pub use self::{
     inbox::{Inbox, InboxTransaction, NoopInbox},
     message::{Event, Message},
     outbox::{Outbox, OutboxStatement},
-    outcome::{Failure, Outcome},
+    outcome::{Failure, FailureError, Outcome},
     publisher::Publisher,
     relay::Relay,
 };
-pub use crate::settings::{MessageBusSettings, Transport};
+pub use crate::settings::MessageBusSettings;

@@ -162,8 +162,9 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// # Errors
     ///
     /// The database has failed. [`Encode`](sqlx::Error::Encode): the event cannot be serialized as
-    /// JSON, is larger than 64 MiB, or `transaction` is a connection without an open transaction.
-    /// After an error do not commit, because the event is not stored.
+    /// JSON, or is larger than 64 MiB. [`InvalidArgument`](sqlx::Error::InvalidArgument):
+    /// `transaction` is a connection without an open transaction. After an error do not commit,
+    /// because the event is not stored.
     pub async fn publish<E: Event + Serialize>(
         &self,
         transaction: &mut DB::Connection,
@@ -189,7 +190,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ) -> sqlx::Result<()> {
         // The relay, which publishes the stored messages, checks them too. But it does so only
         // after the commit, when the caller cannot see the error any more.
-        check(message).map_err(|failure| sqlx::Error::Encode(failure.to_string().into()))?;
+        check(message).map_err(|failure| sqlx::Error::Encode(failure.into_error().into()))?;
         let headers = stored_headers(message);
         let values = [
             Value::Text(self.namespace.as_str()),
@@ -207,7 +208,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         if !transaction.is_in_transaction() {
             // Without a transaction the event would be published even if the other writes of the
             // caller fail.
-            return Err(sqlx::Error::Encode(
+            return Err(sqlx::Error::InvalidArgument(
                 "an event can only be published in a transaction, and this connection has no open \
                  transaction"
                     .into(),

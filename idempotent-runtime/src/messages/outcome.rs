@@ -105,14 +105,21 @@ impl Failure {
     }
 
     /// Returns the error that `?` has converted, or that [`with_source`](Self::with_source) has
-    /// added. `Failure` does not implement [`Error`], because then `?` could not convert every
-    /// error.
+    /// added.
     #[must_use]
     pub fn source(&self) -> Option<&(dyn Error + 'static)> {
         let (Self::Permanent { source, .. }
         | Self::Temporary { source, .. }
         | Self::Outage { source, .. }) = self;
         Some(source.as_deref()?)
+    }
+
+    /// Returns an ordinary error with the same reason and source, which `?` can turn into a
+    /// `Box<dyn Error>` or an `anyhow::Error`. `Failure` itself does not implement [`Error`],
+    /// because then `?` could not convert every error of a handler.
+    #[must_use]
+    pub fn into_error(self) -> FailureError {
+        FailureError(self)
     }
 
     fn source_mut(&mut self) -> &mut Option<Arc<dyn Error + Send + Sync>> {
@@ -151,17 +158,27 @@ impl PartialEq for Failure {
 
 impl Eq for Failure {}
 
-/// A [`Failure`] as the source of another error.
-#[derive(Debug)]
-pub(super) struct Cause(pub(super) Failure);
+/// A [`Failure`] that implements [`Error`]. Returned by [`Failure::into_error`].
+///
+/// If a handler passes this error on with `?`, it becomes the same failure again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailureError(Failure);
 
-impl fmt::Display for Cause {
+impl FailureError {
+    /// Returns the failure, which says whether a retry can help.
+    #[must_use]
+    pub fn failure(&self) -> &Failure {
+        &self.0
+    }
+}
+
+impl fmt::Display for FailureError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl Error for Cause {
+impl Error for FailureError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.0.source()
     }
@@ -169,7 +186,10 @@ impl Error for Cause {
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     fn from(error: E) -> Self {
-        let error = error.into();
+        let error = match error.into().downcast::<FailureError>() {
+            Ok(converted) => return converted.0,
+            Err(error) => error,
+        };
         let reason = describe(&*error);
         let database_error = causes(&*error).find_map(|error| error.downcast_ref());
         let failure = match database_error {

@@ -18,7 +18,8 @@ pub struct RawMessage<'a> {
 }
 
 impl RawMessage<'_> {
-    /// Returns the header `Nats-Msg-Id` of NATS, or the property `message_id` of RabbitMQ.
+    /// Returns the property `message_id` of RabbitMQ. With NATS, returns the header
+    /// `x-idempotent-id`, or else `Nats-Msg-Id`.
     #[must_use]
     pub fn id(&self) -> Option<&str> {
         self.id
@@ -54,6 +55,9 @@ impl RawMessage<'_> {
 /// Does not show the body and the headers, because they may contain personal data.
 impl fmt::Debug for RawMessage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "message {:?} for `{}`", self.id, self.subject)
+        f.debug_struct("RawMessage")
+            .field("id", &self.id)
+            .field("subject", &self.subject)
+            .finish_non_exhaustive()
     }
 }

@@ -167,7 +167,7 @@ impl<'a, DB: SqlDatabase> RelayLoop<'a, DB> {
         {
             let time = started.elapsed();
             self.slow_warning.log(format_args!(
-                "the {message:?} still has no outcome after {time:.0?}, and later messages with \
+                "the {message} still has no outcome after {time:.0?}, and later messages with \
                  its ordering key wait"
             ));
         }
@@ -259,7 +259,7 @@ impl<'a, DB: SqlDatabase> RelayLoop<'a, DB> {
                 (Some(message), Err(Failure::Outage { reason, .. })) => {
                     metrics::background_errors("relay").increment(1);
                     self.outage_warning.log(format_args!(
-                        "the {message:?} waits in the outbox, and so may others: {reason}"
+                        "the {message} waits in the outbox, and so may others: {reason}"
                     ));
                 }
                 _ => self.broker_outage.end(),

@@ -42,7 +42,7 @@ pub(super) fn headers_with_context(message: &Message) -> Vec<(String, String)> {
         } else {
             tracing::warn!(
                 header = name,
-                "the {message:?} is stored without a header of its trace context, because the \
+                "the {message} is stored without a header of its trace context, because the \
                  header is malformed or too large: check where this context comes from"
             );
         }

@@ -28,7 +28,7 @@ use crate::{
 #[non_exhaustive]
 pub enum Decision {
     /// The last step had this result. Write the JSON of the value that the step would have
-    /// returned, without the `Option` of `skip_after`. The workflow continues after this step.
+    /// returned, without the `Result` of `skip_after`. The workflow continues after this step.
     ///
     /// If the JSON has the wrong type, each attempt fails at this step, and no further step runs.
     /// Decide again to correct the result.

@@ -144,24 +144,30 @@ impl IdempotencyRuntime {
     /// Runs async work once, even if several replicas start it, such as a nightly job. The others
     /// wait, and get its result.
     ///
-    /// Once the work has succeeded, its `key` stays taken until the retention is over. After a
-    /// failure the key is free again. The work finishes even if its caller is dropped. If the
-    /// process dies, the work runs again, so its effects can happen twice. The result is stored
-    /// as JSON. The work must not wait for its own key.
+    /// Only the caller that runs the work calls the closure `work`. So begin the work inside of it,
+    /// also a spawned task.
+    ///
+    /// Once the work has succeeded, its `key` stays taken for the time `retention`. Choose more
+    /// than the period of the job, such as 40 days for a monthly one. With zero, the next call runs
+    /// the work again, and more than 100 years mean 100 years. After a failure the key is free
+    /// again.
+    ///
+    /// The work finishes even if its caller is dropped. If the process dies, the work runs again,
+    /// so its effects can happen twice. The result is stored as JSON. The work must not wait for
+    /// its own key.
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, once::OnceError};
+    /// use std::time::Duration;
     ///
     /// # async fn build(day: &'static str) -> Result<u64, std::io::Error> { Ok(day.len() as u64) }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), OnceError<std::io::Error>> {
     /// let runtime = IdempotencyRuntime::in_memory(Caller::shared());
-    /// let report = runtime
-    ///     .once("nightly-report/2026-12-21", build("2026-12-21"))
-    ///     .await?;
-    /// let again = runtime
-    ///     .once("nightly-report/2026-12-21", build("another day"))
-    ///     .await?;
+    /// let key = "nightly-report/2026-12-21";
+    /// let two_days = Duration::from_hours(48);
+    /// let report = runtime.once(key, two_days, || build("2026-12-21")).await?;
+    /// let again = runtime.once(key, two_days, || build("another day")).await?;
     /// assert_eq!(report, again);
     /// # Ok(())
     /// # }
@@ -170,8 +176,12 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// See [`OnceError`](crate::once::OnceError).
-    pub fn once<F>(&self, key: &str, work: F) -> RunOnce<F> {
-        RunOnce::new(&self.inner.engine, key, work)
+    pub fn once<F, Fut>(&self, key: &str, retention: Duration, work: F) -> RunOnce<F>
+    where
+        F: FnOnce() -> Fut,
+        Fut: Future,
+    {
+        RunOnce::new(&self.inner.engine, key, retention, work)
     }
 
     /// The number of handlers that run now for requests with a key, including those whose client

@@ -6,18 +6,6 @@ use serde::{Deserialize, Deserializer};
 
 use super::{HOUR, MILLISECOND, MINUTE, SECOND, Setting};
 
-/// What delivers messages to a consumer: a broker such as RabbitMQ, or a bus within the process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Transport {
-    /// A broker. It redelivers a message until a consumer acknowledges it.
-    Broker,
-    /// An [`InProcessBus`](crate::messages::InProcessBus), which calls the handlers in this
-    /// process. It redelivers a message only after a handler has failed, or after a restart if the
-    /// process has died.
-    InProcess,
-}
-
 const MAX_PREFIX_LENGTH: usize = 100;
 
 settings! {
@@ -28,10 +16,11 @@ settings! {
     /// In a configuration file durations are strings with a unit, as in
     /// [`Settings`](crate::Settings).
     MessageBusSettings {
-        /// Whether an [`Inbox`](crate::messages::Inbox) skips messages that were handled before.
-        /// Without this setting it does so with a broker, because a broker often delivers a message
-        /// twice, but not within the process. If you set `false` with a broker, a warning is logged.
-        enable_inbox(bool): Option<bool> = None;
+        /// Whether [`Inbox::from_settings`](crate::messages::Inbox::from_settings) opens an inbox
+        /// that skips messages that were handled before. With `false`, it logs a warning. Messages
+        /// can arrive twice even without a broker, because the relay also redelivers them to an
+        /// [`InProcessBus`](crate::messages::InProcessBus#duplicates).
+        enable_inbox: bool = true;
 
         /// How many times a message is redelivered if its handler fails. After that the message
         /// becomes a dead letter, with the reason.
@@ -63,18 +52,21 @@ settings! {
         /// a message without an acknowledgement.
         handler_timeout: Duration = 5 * MINUTE, SECOND..=25 * MINUTE;
 
-        /// The prefix of all queue names, such as `staging.`: up to 100 letters, digits, `-`, `_`
-        /// and `.`.
+        /// The prefix of all queue names, such as `accounting.` for the queues of one team: up to
+        /// 100 letters, digits, `-`, `_` and `.`.
+        ///
+        /// **The prefix does not separate environments.** Exchanges and subjects keep their names,
+        /// so production would handle the events of staging. Give each environment its own virtual
+        /// host in RabbitMQ, or its own account in NATS.
         endpoint_prefix(impl Into<String>): String = String::new();
     }
 }
 
 impl MessageBusSettings {
-    /// True if an inbox skips messages that were handled before, when they arrive through
-    /// `transport`.
+    /// Returns the setting [`enable_inbox`](Self::enable_inbox).
     #[must_use]
-    pub fn is_inbox_enabled(&self, transport: Transport) -> bool {
-        self.enable_inbox.unwrap_or(transport == Transport::Broker)
+    pub fn is_inbox_enabled(&self) -> bool {
+        self.enable_inbox
     }
 
     /// Returns an error message for each invalid value.
@@ -98,11 +90,5 @@ impl MessageBusSettings {
             ));
         }
         problems
-    }
-}
-
-impl Setting for Option<bool> {
-    fn parse(text: &str) -> Result<Self, String> {
-        bool::parse(text).map(Some)
     }
 }

@@ -104,7 +104,7 @@ mod message_bus;
 mod workflow;
 
 #[cfg(feature = "messages")]
-pub use self::message_bus::{MessageBusSettings, Transport};
+pub use self::message_bus::MessageBusSettings;
 pub use self::workflow::WorkflowSettings;
 
 /// What happens to a request if the store fails before the handler has run.
@@ -184,8 +184,8 @@ settings! {
 
         /// How long a duplicate waits for the first request with the same key. Then it gets a 409.
         /// While 1,000 duplicates wait for one key, further ones get the 409 at once. Unless you
-        /// choose a value here, a handler with the option `own_transaction` waits for 11 s, which is
-        /// longer than its lease.
+        /// choose a value here, a handler with the option `own_transaction` waits for 11 s, which
+        /// is longer than its lease.
         wait: Duration = 5 * SECOND, Duration::ZERO..=MINUTE => WAIT_BOUNDS;
 
         /// How long a request waits until the store has answered one command. If the process was

@@ -98,11 +98,36 @@ impl Steps {
 ///
 /// `HAS_NO_EFFECT_IF` is true after [`no_effect_if`](Self::no_effect_if), which
 /// [`or_result`](Self::or_result) needs. `MAY_SKIP` is true after [`skip_after`](Self::skip_after)
-/// or [`skip_if_cancelled`](Self::skip_if_cancelled), which make the result an `Option`.
+/// or [`skip_if_cancelled`](Self::skip_if_cancelled), which make the result a `Result<T, Skipped>`.
 #[must_use = "the call begins when you `.await` it"]
 pub struct Call<'a, T, E, const HAS_NO_EFFECT_IF: bool = false, const MAY_SKIP: bool = false>(
     PendingCall<'a, T, E>,
 );
+
+/// A call did not run, because of [`skip_after`](Call::skip_after) or
+/// [`skip_if_cancelled`](Call::skip_if_cancelled). The workflow must not go on as if it had.
+///
+/// This is no [`Error`](std::error::Error), so `?` cannot return it from a workflow. Each attempt
+/// would get the same skip, and the workflow would never end. Undo the earlier steps, and return
+/// `Ok`:
+///
+/// ```
+/// # use std::{io, time::Duration};
+/// # use idempotent_runtime::{BoxError, workflow::{CallSafety, Skipped, Steps}};
+/// # async fn charge(_: String) -> io::Result<()> { Ok(()) }
+/// # async fn pay(steps: &mut Steps, safety: CallSafety) -> Result<&'static str, BoxError> {
+/// let charged = steps
+///     .call("charge", &500, safety, charge)
+///     .skip_after(Duration::from_mins(10))
+///     .await?;
+/// match charged {
+///     Ok(()) => Ok("paid"),
+///     Err(Skipped) => Ok("not paid"),
+/// }
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Skipped;
 
 type Sender<'a, T, E> = Box<dyn FnOnce(String) -> BoxFuture<'a, Result<T, E>> + Send + 'a>;
 type Predicate<'a, E> = Box<dyn FnOnce(&E) -> bool + Send + 'a>;
@@ -164,11 +189,12 @@ impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, true, MAY_SKIP> {
 }
 
 impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, false> {
-    /// Skips the call and returns `None` if its first try would begin later than `limit` after the
-    /// first stored step, or if an operator has [cancelled](crate::operator::OperatorHandle::cancel)
-    /// the workflow. Your code can then undo what the workflow has done so far. Every later
-    /// attempt gets `None` too. After a [wait](Steps::wait) whose check has returned `None` at least
-    /// once, `limit` counts from the end of that wait.
+    /// Skips the call and returns [`Skipped`] if its first try would begin later than `limit` after
+    /// the first stored step, or if an operator has
+    /// [cancelled](crate::operator::OperatorHandle::cancel) the workflow. Your code can then undo
+    /// what the workflow has done so far. Every later attempt skips it too. After a
+    /// [wait](Steps::wait) whose check has returned `None` at least once, `limit` counts from the
+    /// end of that wait.
     ///
     /// **This is not a timeout, and a refund must not have it.** It never applies while a try is in
     /// doubt, because only the provider can end the doubt. It applies again after a try that had
@@ -178,8 +204,8 @@ impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, fa
         Call(self.0)
     }
 
-    /// Like [`skip_after`](Self::skip_after) without a time limit: skips the call and returns `None`
-    /// only if an operator has cancelled the workflow. Use it for a shipment, so that a cancelled
+    /// Like [`skip_after`](Self::skip_after) without a time limit: skips the call only
+    /// if an operator has cancelled the workflow. Use it for a shipment, so that a cancelled
     /// order is refunded instead. If the call is in doubt at that time, it needs a decision.
     pub fn skip_if_cancelled(self) -> Call<'a, T, E, HAS_NO_EFFECT_IF, true> {
         self.skip_after(Duration::MAX)
@@ -353,7 +379,7 @@ where
     T: Serialize + DeserializeOwned + Send + 'a,
     E: Into<BoxError> + Send + 'a,
 {
-    type Output = Result<Option<T>, StepError>;
+    type Output = Result<Result<T, Skipped>, StepError>;
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -361,9 +387,9 @@ where
             let step = self.0.run().await?;
             if step.step.state == StepState::Skipped {
                 step.end();
-                return Ok(None);
+                return Ok(Err(Skipped));
             }
-            step.end_with_result().map(Some)
+            step.end_with_result().map(Ok)
         })
     }
 }

@@ -51,7 +51,7 @@ pub(crate) use self::{
     run::{Finished, OpenError},
 };
 pub use self::{
-    call::{Call, CallSafety},
+    call::{Call, CallSafety, Skipped},
     error::{StepError, StepErrorKind},
     payment::{PaymentOutcome, PaymentStatus},
     wait::Wait,
@@ -171,8 +171,9 @@ use crate::{
 /// # Changes
 ///
 /// An old replica can continue a journal that a new one has begun. So any change of the steps, the
-/// input or the results needs a new [name](Self::NAME). The guide says
-/// [how to deploy it](crate::guide::workflow_reference#changing-a-workflow).
+/// input or the results needs a new [name](Self::NAME). The old workflow must stay registered until
+/// all its journals have ended, or a paid order never ships. The guide says [how to deploy
+/// it](crate::guide::workflow_reference#changing-a-workflow).
 pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {
     /// The name by which a journal finds its workflow: 1 to 64 ASCII letters, digits, `.`, `_` or
     /// `-`. It must not change while journals with this name are open.

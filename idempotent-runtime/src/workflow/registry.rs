@@ -96,6 +96,10 @@ pub(crate) enum Point<'a> {
         &'a str,
     ),
     ResultStored,
+    /// A value was read for a stored journal, and is not stored yet.
+    ValueRead,
+    /// The workflow has returned its response after this step. The journal is not closed yet.
+    Returned,
 }
 
 /// A workflow without its type.

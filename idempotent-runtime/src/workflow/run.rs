@@ -11,7 +11,7 @@ use super::{
     attempt::{Attempt, JournalDraft, RunEnd},
     error::{AttemptFailure, FailureKind, StepErrorKind},
     json::read_input,
-    registry::Registered,
+    registry::{Point, Registered},
 };
 use crate::{
     clock::{self, UnixMillis},
@@ -228,6 +228,12 @@ impl Steps {
                 step.name
             );
             return step_failure(StepErrorKind::Diverged, message);
+        }
+        if let Some(observer) = &self.attempt.registry.observer
+            && let Some(last) = self.journal.content.steps.last()
+            && self.journal.opened_at.is_some()
+        {
+            observer(&last.name, Point::Returned);
         }
         Ok(response)
     }

@@ -4,7 +4,7 @@ use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
 use tracing::Instrument as _;
 
-use super::{Steps, error::StepError, step::CurrentStep};
+use super::{Steps, error::StepError, registry::Point, step::CurrentStep};
 use crate::journal::{Step, StepKind};
 
 impl Steps {
@@ -49,6 +49,7 @@ impl Steps {
             .and_then(|value| step.set_result(&value))?;
         step.read_result::<T>()?;
         if step.is_journal_stored() {
+            step.notify(Point::ValueRead);
             step.write().await?;
         } else {
             // The value is written together with the first effect.

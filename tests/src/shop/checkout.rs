@@ -69,7 +69,10 @@ async fn is_accepted(
     within: Duration,
 ) -> Result<bool, BoxError> {
     let call = attempt.call(name).no_effect_if(is_refused);
-    Ok(call.skip_after(within).await?.flatten().is_some())
+    Ok(call
+        .skip_after(within)
+        .await?
+        .is_ok_and(|result| result.is_some()))
 }
 
 /// Waits for [`SHIPPING_DELAY`], and then ships. Each check passes the point `check`.

@@ -99,7 +99,7 @@ impl Attempt<'_> {
     pub async fn ship_or_refund(&mut self) -> Outcome {
         self.provider.pass("paid", self.order).await?;
         let shipment = self.call("ship").no_effect_if(is_refused);
-        if shipment.skip_after(SHIP_WITHIN).await?.is_some() {
+        if shipment.skip_after(SHIP_WITHIN).await?.is_ok() {
             return Ok(SHIPPED);
         }
         self.call("refund").await?;
@@ -129,7 +129,7 @@ pub async fn ship_if_paid(mut attempt: Attempt<'_>, expiry: Duration) -> Outcome
         return Ok(NOT_PAID);
     }
     let shipment = attempt.call("ship").no_effect_if(is_refused);
-    if shipment.skip_if_cancelled().await?.is_some() {
+    if shipment.skip_if_cancelled().await?.is_ok() {
         return Ok(SHIPPED);
     }
     attempt.call("refund").await?;

@@ -303,7 +303,9 @@ pub(crate) async fn a_request_is_found_by_id_by_key_or_by_job(site: Site) {
     let job = async || json_of(&site.post("api/lookup", json!({ "once": "report" })).await);
     assert_eq!(job().await["state"], "free");
     site.runtime
-        .once("report", async { Ok::<_, std::io::Error>(1) })
+        .once("report", Duration::from_hours(24), async || {
+            Ok::<_, std::io::Error>(1)
+        })
         .await
         .unwrap();
     assert_eq!(job().await["state"], "finished");

@@ -101,6 +101,6 @@ impl Workflow for Payment {
             .no_effect_if(move |_| is_refused)
             .skip_after(DAY)
             .await?;
-        Ok(charge_id.unwrap_or_else(|| "not paid".to_owned()))
+        Ok(charge_id.unwrap_or_else(|_| "not paid".to_owned()))
     }
 }

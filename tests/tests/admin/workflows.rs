@@ -174,7 +174,7 @@ pub(crate) async fn a_cancelled_call_in_doubt_is_parked_until_it_is_decided(serv
 
 pub(crate) async fn a_result_of_the_wrong_type_fails_visibly_and_can_be_corrected(site: Site) {
     let stuck = site.fail_payment("ada").await;
-    let warning = ["If the type is wrong, no further step runs", "Option"];
+    let warning = ["If the type is wrong, no further step runs", "Ok"];
     assert_shows(&site.get(&stuck.page()).await, 200, &warning);
     site.submit(&stuck.page(), &stuck.form("17")).await;
     assert_shows(&site.pay("ada").await, 500, &["misconfigured"]);

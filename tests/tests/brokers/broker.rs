@@ -94,6 +94,8 @@ pub(crate) trait Broker: Sized {
 pub(crate) trait Source: Sized {
     fn new(url: &str, name: &str) -> Result<Self, Error>;
     fn bind_all(self, origin: &str) -> Self;
+    fn bind(self, origin: &str, pattern: &str) -> Self;
+    fn inbox_name(self, name: &str) -> Self;
     fn in_order(self) -> Self;
     fn drain_timeout(self, limit: Duration) -> Self;
     fn message_id(self, find: fn(&RawMessage<'_>) -> Option<String>) -> Self;

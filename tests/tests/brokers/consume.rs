@@ -3,9 +3,10 @@
 use std::{slice, sync::mpsc, time::Duration};
 
 use idempotent_runtime::messages::{
-    Consumer, Delivery, Inbox, Message, MessageBusSettings, Publisher as _,
+    Consumer, Delivery, Event, Inbox, Message, MessageBusSettings, Publisher as _,
 };
 use idempotent_tests::{postgres::PostgresDatabase, wait::eventually};
+use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -14,7 +15,8 @@ use crate::{
 };
 
 on_each_broker! {
-    a_producer_cannot_forge_the_event_type_or_the_id_with_headers
+    a_producer_cannot_forge_the_event_type_with_headers
+    one_id_on_two_types_of_event_is_a_dead_letter
     each_consumer_group_handles_a_message_once
     a_message_that_always_fails_does_not_delay_others
     a_message_with_a_permanent_failure_is_a_dead_letter_at_once
@@ -264,15 +266,14 @@ async fn headers_reach_the_handler_its_retries_and_the_dead_letter<B: Broker>() 
     assert_eq!(messages, vec![(message.id, message.headers); 4]);
 }
 
-async fn a_producer_cannot_forge_the_event_type_or_the_id_with_headers<B: Broker>() {
+async fn a_producer_cannot_forge_the_event_type_with_headers<B: Broker>() {
     let (mut broker, payments) = (B::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(1)).await;
     let running = Running::start(broker.source("billing"), consumer);
     let forged = Message::new("one", "viewed", paid("gold"))
         .header("x-idempotent-event-type", PAID)
         .header("x-idempotent-exchange", "shop")
-        .header("x-idempotent-routing-key", PAID)
-        .header("x-idempotent-id", "two");
+        .header("x-idempotent-routing-key", PAID);
     broker.send(&forged).await;
     broker.publish("two", &paid("tea")).await;
     payments.until_handled(1).await;
@@ -282,4 +283,37 @@ async fn a_producer_cannot_forge_the_event_type_or_the_id_with_headers<B: Broker
     .await;
     running.end().await;
     assert_eq!(payments.items().await, ["tea"]);
+}
+
+#[derive(Deserialize)]
+struct Placed;
+
+impl Event for Placed {
+    const TYPE: &'static str = "placed";
+}
+
+async fn one_id_on_two_types_of_event_is_a_dead_letter<B: Broker>() {
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let consumer = consumer.on(async |_: Delivery<Placed>, _| Ok(()));
+    let running = Running::start(broker.source("billing"), consumer);
+    broker.until_consumed("billing").await;
+    let publisher = broker.publisher(broker.url(), Duration::from_secs(10));
+    let placed = Message::new("17", Placed::TYPE, "null");
+    for message in [
+        placed.clone(),
+        placed,
+        Message::new("17", PAID, paid("tea")),
+    ] {
+        assert_eq!(publisher.publish(&[message]).await.unwrap(), [Ok(())]);
+        payments.until_handled(1).await;
+    }
+
+    let dead = broker.dead_letter().await;
+    assert_eq!((dead.id.as_deref(), &*dead.event_type), (Some("17"), PAID));
+    let reason = &dead.headers["x-idempotent-reason"];
+    assert!(reason.contains("`paid` from a `placed`"), "{reason}");
+    running.end().await;
+    assert_eq!(broker.len("billing.dead").await, Some(0));
+    assert_eq!(payments.items().await, [""; 0]);
 }

@@ -107,7 +107,7 @@ async fn consume<S: Source>(arguments: Arguments) {
         }
     });
     let source = S::new(&arguments.url, &arguments.queue).unwrap();
-    let source = source.bind_all(&arguments.origin);
+    let source = source.bind_all(&arguments.origin).inbox_name("billing");
     // Nobody connects to this address.
     is_listening(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     source

@@ -65,7 +65,9 @@ async fn use_rabbitmq() {
     ));
     let publisher = RabbitPublisher::new;
     let plain = server.url();
-    let queue = RabbitMq::new(&plain, "plain").unwrap();
+    let queue = RabbitMq::new(&plain, "plain")
+        .unwrap()
+        .inbox_name("billing");
     assert_delivers(publisher(&plain).unwrap(), queue).await;
     let url = format!("amqps://guest:guest@127.0.0.1:{port}");
     assert_needs_provider(&publisher(&url).unwrap_err());

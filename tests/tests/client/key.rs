@@ -37,8 +37,49 @@ async fn all_attempts_of_a_call_have_one_key_and_each_call_its_own() {
     assert_eq!(keys.len(), 2);
 }
 
-/// For example a middleware that refreshes a token. Without a key of the caller's own, each time
-/// would be a new request.
+/// Sends the requests as a middleware before `Retry` does: all with the same extensions. Each has a
+/// method, a query and a body. Returns their keys, numbered in the order of their first use.
+async fn keys_of(script: &[u16], requests: &[(Method, &str, &'static str)]) -> Vec<usize> {
+    let server = Server::new(script.iter().copied().map(status)).await;
+    let client = client(quick());
+    let mut extensions = Extensions::new();
+    for (number, (method, query, body)) in requests.iter().enumerate() {
+        let request = client.request(method.clone(), server.url() + query);
+        let request = request.bearer_auth(number).body(*body).build().unwrap();
+        let response = client.execute_with_extensions(request, &mut extensions);
+        response.await.unwrap();
+    }
+    let seen = server.seen();
+    let first_use = |attempt: &Attempt| seen.iter().position(|first| first.key() == attempt.key());
+    seen.iter().filter_map(first_use).collect()
+}
+
+const ORDER: (Method, &str, &str) = (Method::POST, "", "tea");
+
+#[tokio::test]
+async fn a_request_that_is_sent_again_after_a_token_refresh_keeps_its_key() {
+    let refresh = (Method::POST, "?refresh", "token");
+    let keys = keys_of(&[502, 401, 200, 201], &[ORDER, refresh, ORDER]).await;
+    assert_eq!(keys, [0, 0, 2, 0]);
+}
+
+#[tokio::test]
+async fn another_method_url_or_body_gets_a_new_key() {
+    let others = [
+        (Method::PUT, "", "tea"),
+        (Method::POST, "?again", "tea"),
+        (Method::POST, "", "milk"),
+    ];
+    for other in others {
+        assert_eq!(keys_of(&[401], &[ORDER, other]).await, [0, 1]);
+    }
+}
+
+#[tokio::test]
+async fn the_same_request_gets_a_new_key_after_a_success() {
+    assert_eq!(keys_of(&[201], &[ORDER, ORDER]).await, [0, 1]);
+}
+
 #[tokio::test]
 async fn a_key_of_the_callers_own_is_the_same_if_another_middleware_retries() {
     let server = Server::new([status(401), status(201)]).await;

@@ -145,7 +145,9 @@ impl Replica {
     pub(crate) async fn once(&self, key: &'static str) -> Result<String, OnceError<()>> {
         let effects = self.effects.clone();
         let work = async move { Ok(effects.run(key).await) };
-        self.runtime.once(key, work).await
+        self.runtime
+            .once(key, Duration::from_hours(24), || work)
+            .await
     }
 
     pub(crate) async fn start(&self, id: &str) -> Result<StorageKey, Error> {

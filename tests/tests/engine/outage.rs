@@ -189,6 +189,8 @@ async fn once_fails_closed_although_handlers_fail_open() {
     let replica = Service::default().replica();
     replica.link.down(Fault::Fail);
     replica.send("/", "x").await.assert_fresh(201);
-    let outcome = replica.runtime.once("report", async { Ok::<_, ()>(1) });
+    let outcome = replica
+        .runtime
+        .once("report", Duration::from_hours(24), async || Ok::<_, ()>(1));
     assert_eq!(outcome.await, Err(OnceError::StoreUnavailable));
 }

@@ -57,7 +57,10 @@ async fn shop_with(builder: RuntimeBuilder, name: &str) -> Shop {
 
 async fn once(service: &RecordedService) -> Result<Vec<u8>, OnceError<Infallible>> {
     let work = async { Ok(vec![0]) };
-    service.runtime.once("record_of_once", work).await
+    service
+        .runtime
+        .once("record_of_once", Duration::from_hours(24), || work)
+        .await
 }
 
 #[tokio::test(start_paused = true)]

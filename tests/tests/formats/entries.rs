@@ -96,7 +96,9 @@ async fn retries_get_the_stored_outcome(raw: impl RawStore) {
 
     let once = service
         .runtime
-        .once("record_of_once", async { Ok::<_, Infallible>(vec![0]) });
+        .once("record_of_once", Duration::from_hours(24), async || {
+            Ok::<_, Infallible>(vec![0])
+        });
     assert_eq!(once.await, Ok(vec![1, 2]));
     let state = service
         .runtime
@@ -145,7 +147,9 @@ async fn new_requests_write_what_the_fixtures_have() {
 
     let once = service
         .runtime
-        .once("record_of_once", async { Ok::<_, Infallible>(vec![1, 2]) });
+        .once("record_of_once", Duration::from_hours(24), async || {
+            Ok::<_, Infallible>(vec![1, 2])
+        });
     once.await.unwrap();
     service.runtime.drain(Duration::from_mins(1)).await.unwrap();
     for request in ["record", "record_of_once"].map(Request::named) {

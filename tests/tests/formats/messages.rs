@@ -110,7 +110,7 @@ async fn assert_event_is_in_fixture<DB: Backend>(database: &Database<DB>) {
 async fn the_inbox_recognizes_stored_ids_and_facts<DB: Backend>(database: Database<DB>) {
     let inbox = inbox(&database).await;
     database.run("inbox.sql").await;
-    assert_eq!(inbox.purge().await, Ok(0));
+    assert_eq!(inbox.purge().await.unwrap(), 0);
     assert!(!is_handled(&inbox, &event("plain")).await);
     assert!(!is_handled(&inbox, &event_with_fact("other")).await);
     assert!(is_handled(&inbox, &event("other")).await);

@@ -79,7 +79,7 @@ impl Workflow for Payment {
             .call("charge", &self, safety, |key| world.call("charge", key))
             .await?;
         let coupon = steps.call("coupon", &(), safety, |key| world.call("coupon", key));
-        let coupon = coupon.skip_after(Duration::ZERO).await?;
+        let coupon = coupon.skip_after(Duration::ZERO).await?.ok();
         let ship = steps
             .call("ship", &self.item, safety, |key| world.call("ship", key))
             .await?;

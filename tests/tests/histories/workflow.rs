@@ -323,9 +323,13 @@ impl Attempt<'_> {
             .no_effect_if(|error| error.kind() == ErrorKind::ConnectionRefused);
         let result = match (if_refused, skip_after) {
             (IfRefused::Fail, None) => call.await.map(Some),
-            (IfRefused::Fail, Some(limit)) => call.skip_after(limit).await,
+            (IfRefused::Fail, Some(limit)) => call.skip_after(limit).await.map(Result::ok),
             (IfRefused::Decline, None) => call.or_result(false).await.map(Some),
-            (IfRefused::Decline, Some(limit)) => call.or_result(false).skip_after(limit).await,
+            (IfRefused::Decline, Some(limit)) => call
+                .or_result(false)
+                .skip_after(limit)
+                .await
+                .map(Result::ok),
         };
         match &result {
             Ok(Some(_)) => {}

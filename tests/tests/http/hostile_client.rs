@@ -28,7 +28,10 @@ async fn credit(Extension(runs): Extension<Runs>, Path(id): Path<String>) -> Str
 async fn report(Extension(runtime): Extension<IdempotencyRuntime>, name: String) -> String {
     sleep(SECOND * 20).await;
     let work = pending::<Result<String, Infallible>>();
-    runtime.once(&name, work).await.unwrap_or_default()
+    runtime
+        .once(&name, Duration::from_hours(24), || work)
+        .await
+        .unwrap_or_default()
 }
 
 #[idempotent]

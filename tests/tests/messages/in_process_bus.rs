@@ -11,7 +11,7 @@ use std::{
 
 use idempotent_runtime::messages::{
     Consumer, Delivery, Event, Failure, InProcessBus, Inbox, Message, MessageBusSettings,
-    NoopInbox, Relay, Transport,
+    NoopInbox, Relay,
 };
 use idempotent_tests::{log::Log, wait::eventually};
 use serde::Deserialize;
@@ -25,6 +25,8 @@ use crate::{
 
 on_both! {
     each_consumer_gets_each_event
+    two_consumers_cannot_share_an_inbox
+    one_id_on_two_types_of_event_is_a_dead_letter
     only_the_consumer_that_failed_handles_the_event_again
     after_the_last_retry_an_event_is_a_dead_letter
     an_event_waits_for_a_replica_with_a_handler
@@ -36,7 +38,6 @@ on_both! {
 
 fn settings() -> MessageBusSettings {
     MessageBusSettings::default()
-        .enable_inbox(true)
         .min_backoff(Duration::from_millis(100))
         .retry_limit(2)
 }
@@ -49,7 +50,7 @@ async fn consumer<DB: TestDatabase>(
 ) -> Consumer<DB> {
     let settings = settings();
     let pool = service.pool.clone();
-    let inbox = Inbox::from_settings(pool, name, &settings, Transport::InProcess);
+    let inbox = Inbox::from_settings(pool, name, &settings);
     let failures = Arc::new(AtomicU32::new(0));
     let consumer = Consumer::new(inbox.await.unwrap(), settings).unwrap();
     consumer.on(move |placed: Delivery<OrderPlaced>, mut tx| {
@@ -85,6 +86,32 @@ async fn each_consumer_gets_each_event<DB: TestDatabase>(service: MessageService
     for effect in ["billing tea", "billing milk", "mail tea", "mail milk"] {
         assert_eq!(service.effects(effect).await, 1, "{effect}");
     }
+}
+
+async fn two_consumers_cannot_share_an_inbox<DB: TestDatabase>(service: MessageService<DB>) {
+    let bus = InProcessBus::new().try_subscribe(consumer(&service, "billing", 0).await);
+    let second = consumer(&service, "billing", 0).await;
+    let error = bus.unwrap().try_subscribe(second).unwrap_err().to_string();
+    assert!(error.contains("have the inbox `billing`"), "{error}");
+}
+
+async fn one_id_on_two_types_of_event_is_a_dead_letter<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    const DEAD: &str = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL AND last_error LIKE '%`order.placed` from a `order.shipped`%'";
+    let billing = consumer(&service, "billing", 0).await;
+    let billing = billing.on(async |_: Delivery<Shipped>, _| Ok(()));
+    let bus = InProcessBus::new().try_subscribe(billing).unwrap();
+    let relay = start(Relay::new(&service.outbox, bus));
+    let events = [
+        (Shipped::TYPE, "null"),
+        (OrderPlaced::TYPE, r#"{"item": "tea"}"#),
+    ];
+    let events = events.map(|(name, body)| Message::new("17", name, body).ordered_by("17"));
+    service.enqueue(events).await;
+    service.until(DEAD, 1).await;
+    relay.stop().await;
+    assert_eq!(service.effects("billing tea").await, 0);
 }
 
 async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>(
@@ -268,7 +295,7 @@ async fn a_slow_handler_is_logged_and_delays_no_other_key() {
     });
     let event = |item| Message::from_event(&order(item)).unwrap().ordered_by(item);
     let slow = event("slow");
-    let warning = format!("WARN the {slow:?}");
+    let warning = format!("WARN the {slow}");
     service
         .enqueue([slow].into_iter().chain(["tea"; 20].map(event)))
         .await;

@@ -4,7 +4,7 @@ use std::{future::pending, num::ParseIntError, thread, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    Tx,
+    BoxError, ErrorKind, Tx,
     messages::{Consumer, Failure, Inbox, Message, MessageBusSettings, NoopInbox},
 };
 use idempotent_tests::{cause, database::migration_sql, wait::eventually};
@@ -25,6 +25,7 @@ use crate::{
 
 on_both! {
     a_message_takes_effect_once_for_each_consumer
+    one_id_on_two_types_of_event_is_a_permanent_failure
     of_many_deliveries_at_the_same_time_one_takes_effect
     a_handler_that_fails_or_is_dropped_leaves_nothing
     the_next_delivery_runs_if_the_first_one_fails
@@ -64,6 +65,23 @@ async fn a_message_takes_effect_once_for_each_consumer<DB: TestDatabase>(
     assert!(!handle(&service.inbox().await, "1").await);
     assert!(handle(&service.inbox().await, "2").await);
     assert_eq!(service.effects("tea").await, 3);
+}
+
+async fn one_id_on_two_types_of_event_is_a_permanent_failure<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
+    assert!(handle(&inbox, "17").await);
+    let paid = Message::new("17", "order.paid", "{}");
+    let failed = inbox.process(&paid, async |mut tx| DB::write(&mut tx, "tea").await);
+    let Err(Failure::Permanent { reason, .. }) = failed.await else {
+        panic!("the second type was not rejected");
+    };
+    for part in ["`order.placed`", "`order.paid`", "its own id"] {
+        assert!(reason.contains(part), "{reason}");
+    }
+    assert!(!handle(&inbox, "17").await);
+    assert_eq!(service.effects("tea").await, 1);
 }
 
 async fn of_many_deliveries_at_the_same_time_one_takes_effect<DB: TestDatabase>(
@@ -272,17 +290,23 @@ async fn old_messages_are_forgotten<DB: TestDatabase>(service: MessageService<DB
     for id in ["1", "2", "3"] {
         handle(&inbox, id).await;
     }
-    assert_eq!(inbox.purge().await, Ok(0));
+    assert_eq!(inbox.purge().await.unwrap(), 0);
     sleep(2 * MIN_RETENTION).await;
     let mail = Inbox::new(service.pool.clone(), "mail").await.unwrap();
     assert_eq!(
-        mail.retention(MIN_RETENTION).purge().await,
-        Ok(0),
+        mail.retention(MIN_RETENTION).purge().await.unwrap(),
+        0,
         "they belong to another consumer"
     );
     assert_eq!(
-        service.inbox().await.retention(MIN_RETENTION).purge().await,
-        Ok(3)
+        service
+            .inbox()
+            .await
+            .retention(MIN_RETENTION)
+            .purge()
+            .await
+            .unwrap(),
+        3
     );
     assert!(handle(&inbox, "1").await);
 }
@@ -306,9 +330,41 @@ async fn a_failure_has_its_cause_as_source() {
     assert!(failure.source().unwrap().is::<ParseIntError>());
 
     service.pool.close().await;
-    let failure = inbox.purge().await.unwrap_err();
-    let cause: &sqlx::Error = cause::find(failure.source().unwrap());
+    let error = inbox.purge().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Store);
+    let cause: &sqlx::Error = cause::find(&error);
     assert!(matches!(cause, sqlx::Error::PoolClosed), "{cause}");
+}
+
+#[tokio::test]
+async fn the_question_mark_works_on_errors_of_the_inbox_and_keeps_their_cause() {
+    let service = MessageService::sqlite().await;
+    let inbox = service.inbox().await;
+    let work = async || -> Result<(), BoxError> {
+        inbox.purge().await?;
+        let processed = inbox
+            .process(&placed("1"), async |_| "tea".parse::<u8>())
+            .await;
+        processed.map_err(Failure::into_error)?;
+        Ok(())
+    };
+    let error = work().await.unwrap_err();
+    assert!(error.source().unwrap().is::<ParseIntError>());
+}
+
+#[test]
+fn a_failure_stays_permanent_on_its_way_through_an_error() {
+    let failure = Failure::permanent("nobody ordered this");
+    assert_eq!(Failure::from(failure.clone().into_error()), failure);
+}
+
+#[test]
+fn a_message_is_shown_without_its_body_and_its_headers() {
+    let message = Message::new("1", "order.placed", "secret").header("name", "secret");
+    let expected = r#"message "1" of the type `order.placed`"#;
+    assert_eq!(message.to_string(), expected);
+    let expected = r#"Message { id: "1", event_type: "order.placed", .. }"#;
+    assert_eq!(format!("{message:?}"), expected);
 }
 
 #[tokio::test]
@@ -363,7 +419,7 @@ async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     assert!(handle(&service.inbox().await, "1").await && handle(&mail, "1").await);
     let billing = service.inbox().await.retention(MIN_RETENTION);
     sleep(2 * MIN_RETENTION).await;
-    assert_eq!(billing.purge().await, Ok(1));
+    assert_eq!(billing.purge().await.unwrap(), 1);
     assert!(!handle(&mail, "1").await);
 }
 
@@ -451,7 +507,7 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
     let inbox = service.inbox().await.retention(MIN_RETENTION);
     handle(&inbox, "1").await;
     sleep(2 * MIN_RETENTION).await;
-    assert_eq!(inbox.purge().await, Ok(1));
+    assert_eq!(inbox.purge().await.unwrap(), 1);
 }
 
 #[tokio::test]
@@ -499,7 +555,7 @@ async fn a_database_in_memory_outlives_a_command_that_was_dropped() {
         // The connection returns to the pool meanwhile.
         sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(inbox.purge().await, Ok(0));
+    assert_eq!(inbox.purge().await.unwrap(), 0);
 }
 
 /// The handler ends in a savepoint, while its statement takes longer than the rollback may take.

@@ -22,6 +22,7 @@ use crate::{
 on_both! {
     an_event_is_published_if_its_transaction_commits
     a_savepoint_that_is_rolled_back_takes_its_events_along
+    an_event_is_rejected_after_its_transaction_has_ended
     a_message_arrives_as_it_was_sent
     no_event_is_lost_if_it_is_stored_just_before_the_commit
     migrations_of_existing_tables_do_not_wait_for_other_transactions
@@ -200,15 +201,32 @@ async fn an_event_is_rejected_outside_of_a_transaction() {
     let mut connection = service.pool.acquire().await.unwrap();
     for connection in [&mut *transaction, &mut *connection] {
         let published = service.outbox.publish(connection, &order("tea")).await;
-        assert!(
-            published
-                .unwrap_err()
-                .to_string()
-                .contains("in a transaction")
-        );
+        assert_has_no_transaction(&published.unwrap_err());
     }
     transaction.commit().await.unwrap();
     assert_eq!(service.left().await, 0);
+}
+
+async fn an_event_is_rejected_after_its_transaction_has_ended<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let mut connection = service.pool.acquire().await.unwrap();
+    for ending in ["drop", "rollback", "commit"] {
+        let transaction = connection.begin().await.unwrap();
+        match ending {
+            "rollback" => transaction.rollback().await.unwrap(),
+            "commit" => transaction.commit().await.unwrap(),
+            _ => drop(transaction),
+        }
+        let published = service.outbox.publish(&mut connection, &order("tea")).await;
+        assert_has_no_transaction(&published.unwrap_err());
+    }
+    assert_eq!(service.left().await, 0);
+}
+
+fn assert_has_no_transaction(error: &sqlx::Error) {
+    assert!(matches!(error, sqlx::Error::InvalidArgument(_)), "{error}");
+    assert!(error.to_string().contains("in a transaction"), "{error}");
 }
 
 const WRITE: &str = "UPDATE inbox_messages SET consumer = consumer; UPDATE outbox_messages SET namespace = namespace; UPDATE idempotency_records SET namespace = namespace";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::messages::{Consumer, Inbox, MessageBusSettings, Relay, Transport};
+use idempotent_runtime::messages::{Consumer, Inbox, MessageBusSettings, Relay};
 use idempotent_tests::log::Log;
 use sqlx::Sqlite;
 
@@ -19,19 +19,19 @@ async fn consumer(
 #[tokio::test]
 async fn settings_can_be_read_from_a_file() {
     let file = r#"{
-        "enable_inbox": true, "retry_limit": 3, "min_backoff": "100ms", "max_backoff": "2m",
+        "enable_inbox": false, "retry_limit": 3, "min_backoff": "100ms", "max_backoff": "2m",
         "unhandled_timeout": "2h",
-        "prefetch": "20", "endpoint_prefix": "staging."
+        "prefetch": "20", "endpoint_prefix": "accounting."
     }"#;
     let settings: MessageBusSettings = serde_json::from_str(file).unwrap();
     let expected = MessageBusSettings::default()
-        .enable_inbox(true)
+        .enable_inbox(false)
         .retry_limit(3)
         .min_backoff(Duration::from_millis(100))
         .max_backoff(Duration::from_mins(2))
         .unhandled_timeout(Duration::from_hours(2))
         .prefetch(20)
-        .endpoint_prefix("staging.");
+        .endpoint_prefix("accounting.");
     assert_eq!(settings, expected);
     let nothing: MessageBusSettings = serde_json::from_str("{}").unwrap();
     assert_eq!(nothing, MessageBusSettings::default());
@@ -65,24 +65,19 @@ async fn one_error_names_every_wrong_value() {
 }
 
 #[tokio::test]
-async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
+async fn the_inbox_is_on_unless_it_is_turned_off_with_a_warning() {
     let (log, _guard) = Log::begin();
     let service = MessageService::sqlite().await;
-    let unset = MessageBusSettings::default();
-    let on = unset.clone().enable_inbox(true);
-    let off = unset.clone().enable_inbox(false);
-    let is_enabled = async |settings, transport| {
-        let inbox = Inbox::from_settings(service.pool.clone(), "billing", settings, transport);
-        inbox.await.unwrap().is_enabled()
+    let is_enabled = async |settings: MessageBusSettings| {
+        let inbox = Inbox::from_settings(service.pool.clone(), "billing", &settings).await;
+        let inbox = inbox.unwrap();
+        assert_eq!(inbox.is_enabled(), settings.is_inbox_enabled());
+        inbox.is_enabled()
     };
-    assert!(is_enabled(&unset, Transport::Broker).await);
-    assert!(!is_enabled(&unset, Transport::InProcess).await);
-    assert!(is_enabled(&on, Transport::Broker).await);
-    assert!(is_enabled(&on, Transport::InProcess).await);
-    assert!(!is_enabled(&off, Transport::InProcess).await);
-    assert_eq!(log.with("WARN").len(), 0);
+    assert!(is_enabled(MessageBusSettings::default()).await);
+    assert_eq!(log.with("WARN"), [""; 0]);
 
-    assert!(!is_enabled(&off, Transport::Broker).await);
+    assert!(!is_enabled(MessageBusSettings::default().enable_inbox(false)).await);
     assert_eq!(log.with("WARN").len(), 1);
     assert!(log.with("WARN")[0].contains("the inbox is off"));
 }

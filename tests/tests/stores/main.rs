@@ -49,6 +49,7 @@ idempotent_tests::stores! {
         once::work_without_a_readable_result_does_not_run_again,
         once::work_finishes_when_its_caller_leaves,
         once::a_limited_wait_ends,
+        once::only_the_caller_that_runs_the_work_calls_its_closure,
     }
 
     // With an encryption key, another replica waits. See `encrypted_claims`.

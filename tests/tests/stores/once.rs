@@ -3,6 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use axum::{Extension, Json, Router, routing::post as on_post};
+use futures_util::future::join_all;
 use idempotent_runtime::{idempotent, once::OnceError};
 use idempotent_tests::{
     http::{Runs, post, send, until},
@@ -25,7 +26,9 @@ pub(crate) async fn work_runs_once_on_three_replicas(service: Service) {
                 sleep(millis(300)).await;
                 Ok::<_, Infallible>((runs.add(), "report".to_owned()))
             };
-            runtime.once("nightly-report", work).await
+            runtime
+                .once("nightly-report", Duration::from_hours(24), || work)
+                .await
         })
     });
     for result in results.collect::<Vec<_>>() {
@@ -70,11 +73,17 @@ pub(crate) async fn work_that_has_failed_can_run_again(service: Service) {
     let (one, two) = (service.replica(), service.replica());
     let failed = one
         .runtime
-        .once("report", async { Err::<u8, _>("no data") })
+        .once("report", Duration::from_hours(24), async || {
+            Err::<u8, _>("no data")
+        })
         .await;
     assert_eq!(failed, Err(OnceError::Failed("no data")));
     assert_eq!(
-        two.runtime.once("report", async { Ok::<_, &str>(1) }).await,
+        two.runtime
+            .once("report", Duration::from_hours(24), async || {
+                Ok::<_, &str>(1)
+            })
+            .await,
         Ok(1)
     );
 }
@@ -84,7 +93,9 @@ pub(crate) async fn work_without_a_readable_result_does_not_run_again(service: S
     let (one, two) = (service.replica(), service.replica());
     let large = async || {
         one.runtime
-            .once("large", async { Ok::<_, ()>(vec![7_u8; 2 << 20]) })
+            .once("large", Duration::from_hours(24), async || {
+                Ok::<_, ()>(vec![7_u8; 2 << 20])
+            })
             .await
     };
     for _ in 0..2 {
@@ -92,12 +103,19 @@ pub(crate) async fn work_without_a_readable_result_does_not_run_again(service: S
     }
     assert_eq!(
         one.runtime
-            .once("report", async { Ok::<_, ()>("text".to_owned()) })
+            .once("report", Duration::from_hours(24), async || {
+                Ok::<_, ()>("text".to_owned())
+            })
             .await
             .as_deref(),
         Ok("text")
     );
-    let changed = two.runtime.once("report", async { Ok::<u64, ()>(1) }).await;
+    let changed = two
+        .runtime
+        .once("report", Duration::from_hours(24), async || {
+            Ok::<u64, ()>(1)
+        })
+        .await;
     assert_eq!(changed, Err(OnceError::ResultUnavailable));
 }
 
@@ -105,10 +123,12 @@ pub(crate) async fn work_finishes_when_its_caller_leaves(service: Service) {
     let (one, runs) = (service.replica(), Runs::default());
     let counted = runs.clone();
     let (caller_has_left, caller) = oneshot::channel();
-    let work = one.runtime.once("report", async move {
-        let run = counted.add();
-        caller.await.map(|()| run).map_err(drop)
-    });
+    let work = one
+        .runtime
+        .once("report", Duration::from_hours(24), async move || {
+            let run = counted.add();
+            caller.await.map(|()| run).map_err(drop)
+        });
     select! {
         result = work.into_future() => panic!("the work has ended too early: {result:?}"),
         () = until(|| runs.count() == 1) => caller_has_left.send(()).unwrap(),
@@ -117,7 +137,9 @@ pub(crate) async fn work_finishes_when_its_caller_leaves(service: Service) {
         service
             .replica()
             .runtime
-            .once("report", async { Ok::<usize, ()>(7) })
+            .once("report", Duration::from_hours(24), async || {
+                Ok::<usize, ()>(7)
+            })
             .await,
         Ok(1)
     );
@@ -134,13 +156,38 @@ pub(crate) async fn a_limited_wait_ends(service: Service) {
             sleep(LEASE).await;
             Ok::<_, ()>(1)
         };
-        one.runtime.once("report", work).await
+        one.runtime
+            .once("report", Duration::from_hours(24), || work)
+            .await
     });
     until(|| started.count() == 1).await;
     let counted = runs.clone();
     let late = two
         .runtime
-        .once("report", async move { Ok::<_, ()>(counted.add()) });
+        .once("report", Duration::from_hours(24), async move || {
+            Ok::<_, ()>(counted.add())
+        });
     assert_eq!(late.wait(millis(100)).await, Err(OnceError::StillRunning));
     assert_eq!((running.await.unwrap(), runs.count()), (Ok(1), 0));
+}
+
+pub(crate) async fn only_the_caller_that_runs_the_work_calls_its_closure(service: Service) {
+    let service = service.with_long_lease();
+    let calls = Runs::default();
+    let callers = [service.replica(), service.replica(), service.replica()].map(|replica| {
+        let calls = calls.clone();
+        // A spawned task begins without being awaited.
+        let spawn = move || {
+            let call = calls.add();
+            let task = tokio::spawn(sleep(millis(300)));
+            async move { task.await.map(|()| call) }
+        };
+        replica
+            .runtime
+            .once("report", Duration::from_hours(24), spawn)
+    });
+    for result in join_all(callers.map(IntoFuture::into_future)).await {
+        assert_eq!(result.unwrap(), 1);
+    }
+    assert_eq!(calls.count(), 1);
 }

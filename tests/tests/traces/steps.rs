@@ -116,7 +116,7 @@ impl Workflow for Late {
         steps.call("charge", &(), KEYS, |_| work(runs)).await?;
         sleep(Duration::from_secs(2)).await;
         let ship = steps.call("ship", &(), KEYS, |_| work(runs));
-        ship.skip_after(Duration::from_secs(1)).await?;
+        assert!(ship.skip_after(Duration::from_secs(1)).await?.is_err());
         steps.call("refund", &(), KEYS, |_| work(runs)).await?;
         Ok(steps.call("notify", &(), KEYS, |_| work(runs)).await?)
     }

@@ -26,7 +26,10 @@ use crate::{
     clock,
     error::{Error, ErrorKind},
     messages::{
-        broker::{Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order},
+        broker::{
+            Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order,
+            check_inbox_name, warn_of_unbound_handlers,
+        },
         consumer::Consumer,
         outcome::{Failure, Outcome},
         raw_message::{FindId, RawMessage},
@@ -64,7 +67,9 @@ const MALFORMED_HEADER_ADVICE: &str =
 ///
 /// Each [binding](Self::bind) has a durable pull consumer with a name such as
 /// `billing@events~order~placed`. A new one begins with the oldest event within 90 % of the
-/// [retention](crate::messages::Inbox::retention) of the inbox, so it repeats no event. The
+/// [retention](crate::messages::Inbox::retention) of the inbox. So a new consumer also handles the
+/// events of the last six days. After a rename or a new binding, these events arrive again, and
+/// only the [same inbox](Self::inbox_name) skips them. The
 /// [`endpoint_prefix`](crate::messages::MessageBusSettings::endpoint_prefix) comes before `billing`
 /// in all names.
 ///
@@ -103,6 +108,7 @@ const MALFORMED_HEADER_ADVICE: &str =
 pub struct Nats {
     connection: Connection,
     name: String,
+    inbox_name: Option<String>,
     bindings: BTreeSet<Binding>,
     order: Order,
     find_id: Box<FindId>,
@@ -120,7 +126,7 @@ struct Binding {
 impl Nats {
     /// Configures the subscription with this name, on the server at `nats://host:port` or
     /// `tls://host:port`. For a cluster, list all servers with commas between them. Processes that
-    /// use the same name share the messages.
+    /// use the same name share the messages. The inbox of the consumer must have this name too.
     ///
     /// # Errors
     ///
@@ -131,6 +137,7 @@ impl Nats {
         Ok(Self {
             connection: Connection::new(url)?,
             name: name.into(),
+            inbox_name: None,
             bindings: BTreeSet::new(),
             order: Order::Any,
             find_id: Box::new(|message| message.id().map(str::to_owned)),
@@ -146,12 +153,24 @@ impl Nats {
         self
     }
 
+    /// Names the inbox of the consumer, if it differs from the name of the subscription. Use this
+    /// after you have renamed the subscription, or if the same consumer also reads a second broker.
+    /// Default: [`run`](Self::run) requires both names to be equal, because two different consumers
+    /// must not share an inbox.
+    #[must_use]
+    pub fn inbox_name(mut self, name: impl Into<String>) -> Self {
+        self.inbox_name = Some(name.into());
+        self
+    }
+
     /// Receives the subjects `<prefix>.<pattern>`. The part of a subject after the prefix is the
     /// event type. In the pattern, `*` stands for one word, and a final `>` for one or more words.
     /// If no stream stores these subjects, a stream for `<prefix>.>` is created.
     ///
     /// Without a call of `bind`, each event type that has a handler gets its own binding, with the
-    /// prefix `events`. The messages of different bindings arrive in no particular order.
+    /// prefix `events`. The first call removes all these default bindings, so [`run`](Self::run)
+    /// warns if the type of a handler matches no pattern. The messages of different bindings arrive
+    /// in no particular order.
     #[must_use]
     pub fn bind(mut self, prefix: impl Into<String>, pattern: impl Into<String>) -> Self {
         self.bindings.insert(Binding {
@@ -173,9 +192,10 @@ impl Nats {
         self
     }
 
-    /// Sets a function that finds the id of a message. This is needed if the id is not in the
-    /// header `Nats-Msg-Id`. The function must return the same id for each delivery of a message,
-    /// and different ids for different messages. An id with whitespace around it counts as missing.
+    /// Sets a function that finds the id of a message. This is needed if the id is neither in the
+    /// header `x-idempotent-id` of a [`NatsPublisher`](super::NatsPublisher) nor in `Nats-Msg-Id`.
+    /// The function must return the same id for each delivery of a message, and different ids for
+    /// different messages. An id with whitespace around it counts as missing.
     ///
     /// ```
     /// # fn id(nats: idempotent_runtime::messages::Nats) -> idempotent_runtime::messages::Nats {
@@ -215,7 +235,8 @@ impl Nats {
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the consumer has two handlers for one event
-    /// type, an option is invalid, NATS would not accept the name or a binding, or the
+    /// type, its inbox has [another name](Self::inbox_name), an option is invalid, NATS would not
+    /// accept the name or a binding, or the
     /// [set-up of NATS](crate::guide::servers#nats) is wrong at start-up. Outages and later
     /// failures are logged, counted in `idempotency.background_errors`, and retried for ever.
     pub async fn run<DB: SqlDatabase>(
@@ -226,6 +247,7 @@ impl Nats {
         consumer.check()?;
         let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
         in_bounds("Nats::ack_wait", self.ack_wait, bounds)?;
+        let name = self.name.clone();
         self.name.insert_str(0, &consumer.settings.endpoint_prefix);
         check_name("consumer name", &self.name)?;
         if self.bindings.is_empty() {
@@ -251,6 +273,9 @@ impl Nats {
                 self.order,
             )?);
         }
+        check_inbox_name("Nats", &name, self.inbox_name.as_deref(), &consumer)?;
+        let patterns = self.bindings.iter().map(|binding| &*binding.pattern);
+        warn_of_unbound_handlers(&consumer, &patterns.collect::<Vec<_>>());
         let consumer_loop = Arc::new(ConsumerLoop {
             handlers: Semaphore::new(consumer.settings.prefetch.into()),
             dispatcher: Dispatcher::new(consumer, self.order),
@@ -430,7 +455,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                 self.dispatcher.errors.increment(1);
                 tracing::error!(
                     task = "consumer",
-                    "the {message:?} has failed ({}), and is delivered again because NATS has not \
+                    "the {message} has failed ({}), and is delivered again because NATS has not \
                      stored its retry or dead letter: {error}",
                     failed.failure
                 );
@@ -503,6 +528,9 @@ async fn report_progress(delivery: &Delivery, interval: Duration) -> Infallible 
 
 impl fmt::Debug for Nats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Nats consumer `{}` at {:?}", self.name, self.connection)
+        f.debug_struct("Nats")
+            .field("name", &self.name)
+            .field("connection", &self.connection)
+            .finish_non_exhaustive()
     }
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use async_nats::{HeaderMap, HeaderName, header::NATS_MESSAGE_ID, jetstream};
+use async_nats::{HeaderMap, HeaderName, HeaderValue, header::NATS_MESSAGE_ID, jetstream};
 use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
 
 use super::topology::{dead_letter_subject, is_subject, retry_subject};
 use crate::messages::{
@@ -13,8 +14,8 @@ use crate::messages::{
     raw_message::{FindId, RawMessage},
 };
 
-/// A copy has the message id in this header. With `Nats-Msg-Id`, a stream would drop the second
-/// retry as a duplicate, and also a dead letter that is moved back.
+/// This header has the message id. A copy has no `Nats-Msg-Id`, because a stream would drop the
+/// second retry as a duplicate, and also a dead letter that is moved back.
 const ID: &str = "x-idempotent-id";
 /// These headers keep the event type and the subject of the first publication.
 const EVENT_TYPE: &str = "x-idempotent-event-type";
@@ -46,7 +47,8 @@ impl Publishing {
             return reject("the message id: remove the whitespace around it");
         }
         let mut headers = HeaderMap::new();
-        headers.insert(NATS_MESSAGE_ID, message.id.as_str());
+        headers.insert(NATS_MESSAGE_ID, duplicate_id(message));
+        headers.insert(ID, message.id.as_str());
         for (name, value) in &message.headers {
             match name.parse::<HeaderName>() {
                 Ok(parsed) if !is_reserved(name) && is_header_value(value) => {
@@ -69,6 +71,16 @@ impl Publishing {
     }
 }
 
+/// The id by which a stream drops duplicates. It includes the type, so that one id on two types of
+/// event reaches the inbox, which reports the mistake.
+fn duplicate_id(message: &Message) -> String {
+    // An event type has no whitespace.
+    const_hex::encode(Sha256::digest(format!(
+        "{} {}",
+        message.event_type, message.id
+    )))
+}
+
 /// A message that a stream has delivered.
 pub(super) struct Received {
     pub(super) message: Message,
@@ -86,8 +98,8 @@ impl Received {
         prefix: Option<&str>,
         find_id: &FindId,
     ) -> Self {
-        // The headers of this library count only on a copy. Otherwise the right to publish one
-        // subject would be enough to forge events of any type.
+        // Except for the id, the headers of this library count only on a copy. Otherwise the right
+        // to publish one subject would be enough to forge events of any type.
         let copy_headers = delivery.headers.as_ref().filter(|_| prefix.is_none());
         let prefix = prefix.unwrap_or_default();
         let header = |name: &str| Some(copy_headers?.get(name)?.to_string());
@@ -109,8 +121,10 @@ impl Received {
         restore_counts(&mut message, header);
 
         let headers = delivery.headers.as_ref();
+        let id =
+            headers.and_then(|headers| headers.get(ID).or_else(|| headers.get(NATS_MESSAGE_ID)));
         let raw = RawMessage {
-            id: headers.and_then(|headers| Some(headers.get(NATS_MESSAGE_ID)?.as_str())),
+            id: id.map(HeaderValue::as_str),
             subject: &first_subject,
             headers: &message.headers,
             body: &message.body,

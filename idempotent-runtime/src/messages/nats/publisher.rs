@@ -28,8 +28,9 @@ use crate::{
 /// `events.order.placed`.
 ///
 /// A message counts as published when a stream has confirmed that it has stored it. The message id
-/// is in the header `Nats-Msg-Id`, so the stream drops duplicates within its duplicate window. So
-/// your own ids must be unique across all event types and producers of a stream.
+/// is in the header `x-idempotent-id`. The header `Nats-Msg-Id` has a digest of the event type and
+/// this id, so the stream drops duplicates within its duplicate window. Your own ids must be unique
+/// across all producers of a stream.
 ///
 /// ```no_run
 /// # async fn publish() -> Result<(), Box<dyn std::error::Error>> {

@@ -34,7 +34,7 @@ use crate::{
     messages::{
         broker::{
             Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order,
-            SUSPECT_DELIVERIES,
+            SUSPECT_DELIVERIES, check_inbox_name, warn_of_unbound_handlers,
         },
         consumer::Consumer,
         message::MAX_NAME_LENGTH,
@@ -127,6 +127,7 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 pub struct RabbitMq {
     uri: AMQPUri,
     queue: String,
+    inbox_name: Option<String>,
     bindings: Vec<Binding>,
     queue_type: QueueType,
     order: Order,
@@ -136,7 +137,7 @@ pub struct RabbitMq {
 
 impl RabbitMq {
     /// Configures the queue with this name, on the broker at
-    /// `amqp://user:password@host:port/vhost`.
+    /// `amqp://user:password@host:port/vhost`. The inbox of the consumer must have the same name.
     ///
     /// # Errors
     ///
@@ -146,6 +147,7 @@ impl RabbitMq {
         Ok(Self {
             uri: parse(url)?,
             queue: queue.into(),
+            inbox_name: None,
             bindings: Vec::new(),
             queue_type: QueueType::Quorum,
             order: Order::Any,
@@ -154,12 +156,23 @@ impl RabbitMq {
         })
     }
 
+    /// Names the inbox of the consumer, if it differs from the name of the queue. Use this after
+    /// you have renamed the queue, or if the same consumer also reads a second broker. Default:
+    /// [`run`](Self::run) requires both names to be equal, because two different consumers must not
+    /// share an inbox.
+    #[must_use]
+    pub fn inbox_name(mut self, name: impl Into<String>) -> Self {
+        self.inbox_name = Some(name.into());
+        self
+    }
+
     /// Binds the queue to an exchange, so that the queue receives the messages with this routing
     /// key. In the key, `*` stands for one word, and `#` for any number of words. If the exchange
     /// does not exist, a durable one of the type `topic` is created.
     ///
     /// Without a call of `bind`, the queue receives all events that the consumer has a handler for,
-    /// from the exchange `events`.
+    /// from the exchange `events`. The first call removes all these default bindings, so
+    /// [`run`](Self::run) warns if the type of a handler matches no routing key.
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
         self.bindings.push(Binding {
@@ -223,18 +236,18 @@ impl RabbitMq {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the
-    /// consumer has two handlers for one event type, RabbitMQ would not accept the name of the
-    /// queue or of a binding, or the [set-up of RabbitMQ](crate::guide::servers#rabbitmq) is wrong.
-    /// Outages and later failures are logged, counted in `idempotency.background_errors`, and
-    /// retried for ever.
+    /// consumer has two handlers for one event type, its inbox has [another
+    /// name](Self::inbox_name), RabbitMQ would not accept the name of the queue or of a binding, or
+    /// the [set-up of RabbitMQ](crate::guide::servers#rabbitmq) is wrong. Outages and later
+    /// failures are logged, counted in `idempotency.background_errors`, and retried for ever.
     pub async fn run<DB: SqlDatabase>(
         mut self,
         consumer: Consumer<DB>,
         shutdown: impl Future,
     ) -> Result<(), Error> {
         consumer.check()?;
-        let settings = &consumer.settings;
-        self.queue.insert_str(0, &settings.endpoint_prefix);
+        let name = self.queue.clone();
+        self.queue.insert_str(0, &consumer.settings.endpoint_prefix);
         if self.bindings.is_empty() {
             let events = consumer.event_types();
             self.bindings = events
@@ -250,6 +263,9 @@ impl RabbitMq {
                 message that crashes the process: remove `classic`";
             return Err(Error::new(error::ErrorKind::Configuration, reason));
         }
+        check_inbox_name("RabbitMq", &name, self.inbox_name.as_deref(), &consumer)?;
+        let keys = self.bindings.iter().map(|binding| &*binding.routing_key);
+        warn_of_unbound_handlers(&consumer, &keys.collect::<Vec<_>>());
         let consumer_loop = Arc::new(ConsumerLoop {
             publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
             dispatcher: Dispatcher::new(consumer, self.order),
@@ -562,7 +578,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                     if last_error.as_ref() != Some(&error) {
                         tracing::warn!(
                             task = "consumer",
-                            "the {message:?} has failed, but could not be moved to the queue \
+                            "the {message} has failed, but could not be moved to the queue \
                              `{other_queue}`, and this is tried again: {error}"
                         );
                     }
@@ -595,8 +611,10 @@ async fn acknowledge(acker: &Acker) {
 
 impl fmt::Debug for RabbitMq {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let host = &self.uri.authority.host;
-        let port = self.uri.authority.port;
-        write!(f, "RabbitMq queue `{}` at {host}:{port}", self.queue)
+        f.debug_struct("RabbitMq")
+            .field("queue", &self.queue)
+            .field("host", &self.uri.authority.host)
+            .field("port", &self.uri.authority.port)
+            .finish_non_exhaustive()
     }
 }

@@ -15,7 +15,8 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 ///
 /// A step can be interrupted before its effect, after its effect, and after its result is stored. A
 /// wait can also be interrupted before it is stored, and after each "not yet", before and after
-/// that is stored. For each such point, the test:
+/// that is stored. The workflow can also be interrupted after it has read a value, and after it has
+/// returned. For each such point, the test:
 ///
 /// 1. calls `set_up` for a store, a new state with fake providers, and the input of the workflow;
 /// 2. runs the workflow, and stops it at that point, so that none of its error handling runs;

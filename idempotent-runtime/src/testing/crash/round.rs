@@ -147,6 +147,13 @@ fn describe(step: &str, point: Point<'_>) -> String {
             format!("after the step `{step}` ran, but before its result was stored")
         }
         Point::ResultStored => format!("after the result of the step `{step}` was stored"),
+        Point::ValueRead => format!("after the value `{step}` was read, but before it was stored"),
+        Point::Returned => {
+            format!(
+                "after the code that follows the last step `{step}`, but before the response was \
+                 stored"
+            )
+        }
     }
 }
 

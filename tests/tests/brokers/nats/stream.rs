@@ -235,6 +235,14 @@ impl Source for Nats {
         self.bind(origin, ">")
     }
 
+    fn bind(self, origin: &str, pattern: &str) -> Self {
+        self.bind(origin, pattern)
+    }
+
+    fn inbox_name(self, name: &str) -> Self {
+        self.inbox_name(name)
+    }
+
     fn in_order(self) -> Self {
         self.in_order()
     }

@@ -141,7 +141,8 @@ impl Broker for TestExchange {
     fn source_at(&mut self, url: &str, name: &str) -> RabbitMq {
         let queue = self.queue(name);
         self.queues.push(queue.clone());
-        RabbitMq::new(url, queue).unwrap().bind(&self.name, "#")
+        let source = RabbitMq::new(url, queue).unwrap().inbox_name(name);
+        source.bind(&self.name, "#")
     }
 
     async fn len(&self, name: &str) -> Option<u32> {
@@ -249,6 +250,14 @@ impl Source for RabbitMq {
 
     fn bind_all(self, origin: &str) -> Self {
         self.bind(origin, "#")
+    }
+
+    fn bind(self, origin: &str, pattern: &str) -> Self {
+        self.bind(origin, pattern)
+    }
+
+    fn inbox_name(self, name: &str) -> Self {
+        self.inbox_name(name)
     }
 
     fn in_order(self) -> Self {

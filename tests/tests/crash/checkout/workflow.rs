@@ -80,7 +80,7 @@ impl Services {
     ) -> Result<bool, StepError> {
         let call = steps.call(step.name(), &order, KEYS, |key| self.send(key, step, order));
         let answer = call.no_effect_if(is_refused).skip_after(LATEST_START);
-        Ok(answer.await? == Some(true))
+        Ok(answer.await? == Ok(true))
     }
 
     /// A call that the provider never declines.

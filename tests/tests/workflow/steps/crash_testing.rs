@@ -9,7 +9,7 @@ use idempotent_runtime::{
     workflow::{CallSafety, Workflow},
 };
 use idempotent_tests::{
-    provider::{KEYS, Provider},
+    provider::{KEYS, Provider, order},
     shop::{
         Shop,
         checkout::{Checkout, charge_and_ship},
@@ -50,9 +50,9 @@ async fn run_on(new_shop: &dyn Fn() -> Shop) -> Result<usize, String> {
 }
 
 #[tokio::test]
-async fn a_correct_workflow_survives_a_crash_before_its_journal_and_three_in_each_call() {
-    assert_eq!(run(charge_and_ship).await, Ok(7));
-    assert_eq!(run(pay_for_cart).await, Ok(7));
+async fn a_correct_workflow_survives_a_crash_at_both_ends_and_three_in_each_call() {
+    assert_eq!(run(charge_and_ship).await, Ok(8));
+    assert_eq!(run(pay_for_cart).await, Ok(8));
 }
 
 #[tokio::test]
@@ -86,6 +86,34 @@ async fn an_effect_before_the_first_stored_step_is_reported() {
     let message = message.await.unwrap_err();
     assert_eq!(message.matches("\n- ").count(), 1, "{message}");
     assert!(message.contains("an effect without a journal"), "{message}");
+}
+
+#[tokio::test]
+async fn an_effect_after_the_last_step_is_reported() {
+    let message = run(async |mut attempt| {
+        attempt.call("charge").await?;
+        attempt.provider.send("ship", None, &order("a")).await?;
+        Ok(201)
+    });
+    let message = message.await.unwrap_err();
+    assert!(
+        message.contains("follows the last step `charge`"),
+        "{message}"
+    );
+    assert!(message.contains("charge 5, ship 5, ship 5"), "{message}");
+}
+
+#[tokio::test]
+async fn an_effect_in_a_value_after_a_stored_step_is_reported() {
+    let message = run(async |mut attempt| {
+        attempt.call("charge").await?;
+        let ship = async || attempt.provider.send("ship", None, &order("a")).await;
+        attempt.steps.value("parcel", ship).await?;
+        Ok(201)
+    });
+    let message = message.await.unwrap_err();
+    assert!(message.contains("the value `parcel` was read"), "{message}");
+    assert!(message.contains("charge 5, ship 5, ship 5"), "{message}");
 }
 
 #[tokio::test]
@@ -141,7 +169,7 @@ async fn a_call_without_keys_is_decided_and_never_sent_twice() {
         attempt.call("ship").await?;
         Ok(201)
     });
-    assert_eq!(points.await, Ok(7));
+    assert_eq!(points.await, Ok(8));
 }
 
 #[tokio::test]
@@ -181,7 +209,7 @@ async fn a_workflow_with_transactions_survives_every_crash() {
         assert_eq!(happened.0, "ordered cart 5, paid order 1 with ch_5");
         assert_eq!(happened.1, "charge 5");
     });
-    assert_eq!(crashes.await, 9);
+    assert_eq!(crashes.await, 10);
     // The crashes before the first transaction, and before its commit.
     assert_eq!(without_journal, 2);
 }

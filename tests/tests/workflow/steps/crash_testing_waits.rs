@@ -144,14 +144,15 @@ async fn a_wait_is_interrupted_at_each_of_its_points() {
             "2 before the step `payment` ran",
             "2 after the step `payment` ran, but before its result was stored",
             "2 after the result of the step `payment` was stored",
+            "2 after the code that follows the last step `payment`, but before the response was stored",
         ]
     );
 }
 
 #[tokio::test]
 async fn a_correct_checkout_survives_after_a_request_and_after_start() {
-    assert_eq!(paid(None).await, 10);
-    assert_eq!(paid(None).start("order-1").await, 10);
+    assert_eq!(paid(None).await, 11);
+    assert_eq!(paid(None).start("order-1").await, 11);
 }
 
 #[tokio::test]
@@ -161,8 +162,8 @@ async fn a_started_workflow_has_its_id_and_always_ends() {
         assert_eq!(world.lock().workflow_id, "order-1");
         assert_eq!(response.unwrap().status(), 402);
     });
-    // Two checks, the cancel, and a second wait.
-    assert_eq!(test.start("order-1").await, 7 + 3 + 4);
+    // Two checks, the cancel, a second wait, and the end.
+    assert_eq!(test.start("order-1").await, 7 + 3 + 4 + 1);
 }
 
 #[tokio::test]
@@ -271,7 +272,7 @@ async fn a_wait_for_a_payment_survives_a_crash_at_each_of_its_points() {
             *status.lock() = next;
             time
         });
-        assert_eq!(test.await, 7, "{next:?}");
+        assert_eq!(test.await, 8, "{next:?}");
     }
 }
 

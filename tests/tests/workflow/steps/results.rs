@@ -125,7 +125,9 @@ pub(crate) async fn a_large_number_keeps_its_digits_in_the_journal_and_in_a_deci
         .decide("a", Decision::step_result_json((WEI + 201).to_string()))
         .await;
     assert_eq!(replica.pay("a").await, "201");
-    let once = replica.runtime.once("balance", async { Ok::<_, ()>(WEI) });
+    let once = replica
+        .runtime
+        .once("balance", DAY, async || Ok::<_, ()>(WEI));
     assert_eq!(once.await, Ok(WEI));
 }
 
@@ -162,9 +164,9 @@ pub(crate) async fn null_is_a_result(shop: Shop) {
 
 pub(crate) async fn the_first_run_of_once_gets_its_result_as_read_back(shop: Shop) {
     let runtime = shop.replica().runtime;
-    let lossy = runtime.once("lossy", async { Ok::<_, ()>(WRITTEN) });
+    let lossy = runtime.once("lossy", DAY, async || Ok::<_, ()>(WRITTEN));
     assert_eq!(lossy.await, Ok(READ_BACK));
-    let unreadable = runtime.once("fees", async { Ok::<_, ()>(Fees::default()) });
+    let unreadable = runtime.once("fees", DAY, async || Ok::<_, ()>(Fees::default()));
     assert_eq!(unreadable.await, Err(OnceError::ResultUnavailable));
 }
 
@@ -172,10 +174,10 @@ pub(crate) async fn the_first_run_of_once_gets_its_result_as_read_back(shop: Sho
 async fn a_result_of_once_that_has_another_type_is_not_quoted_in_the_log() {
     let (log, _guard) = Log::begin();
     let runtime = Shop::leased().replica().runtime;
-    let old = runtime.once("charge", async { Ok::<_, ()>("ch_4242".to_owned()) });
+    let old = runtime.once("charge", DAY, async || Ok::<_, ()>("ch_4242".to_owned()));
     old.await.unwrap();
 
-    let new = runtime.once("charge", async { Ok::<_, ()>(4242_u64) });
+    let new = runtime.once("charge", DAY, async || Ok::<_, ()>(4242_u64));
     assert_eq!(new.await, Err(OnceError::ResultUnavailable));
     assert_eq!(log.with("cannot be read back").len(), 1);
     assert_eq!(log.with("ch_4242"), [""; 0]);
@@ -184,8 +186,8 @@ async fn a_result_of_once_that_has_another_type_is_not_quoted_in_the_log() {
 pub(crate) async fn a_monthly_job_keeps_its_result_for_its_whole_retention(shop: Shop) {
     let runtime = shop.replica().runtime;
     for day in 0..40 {
-        let job = runtime.once("report", async move { Ok::<_, ()>(day) });
-        let day_of_run = job.retention(35 * DAY).await.unwrap();
+        let job = runtime.once("report", 35 * DAY, async move || Ok::<_, ()>(day));
+        let day_of_run = job.await.unwrap();
         assert_eq!(day_of_run, if day < 35 { 0 } else { 35 }, "on day {day}");
         advance(DAY).await;
     }
@@ -195,8 +197,8 @@ pub(crate) async fn a_monthly_job_keeps_its_result_for_its_whole_retention(shop:
 async fn assert_stored_for_35_days(shop: Shop, millis_left: impl AsyncFnOnce() -> Vec<String>) {
     let runtime = shop.replica().runtime;
     let retention = 35 * DAY;
-    let job = runtime.once("report", async { Ok::<_, ()>(1) });
-    job.retention(retention).await.unwrap();
+    let job = runtime.once("report", retention, async || Ok::<_, ()>(1));
+    job.await.unwrap();
     runtime.drain(Duration::from_secs(10)).await.unwrap();
     let lifetimes = millis_left().await;
     assert_eq!(lifetimes.len(), 1, "{lifetimes:?}");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::operator::Decision;
+use idempotent_runtime::workflow::Skipped;
 use idempotent_tests::{
     provider::{DAY, Plan, is_refused},
     shop::{
@@ -19,12 +20,12 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn purchase(mut attempt: Attempt<'_>) -> Outcome {
     let charge = attempt.call("charge").no_effect_if(is_refused);
     match charge.skip_after(CHARGE_WITHIN).await? {
-        Some(Some(_)) => {}
-        Some(None) => return Ok(402),
-        None => return Ok(410),
+        Ok(Some(_)) => {}
+        Ok(None) => return Ok(402),
+        Err(Skipped) => return Ok(410),
     }
     let shipment = attempt.call("ship").skip_after(SHIP_WITHIN);
-    if shipment.no_effect_if(is_refused).await?.is_some() {
+    if shipment.no_effect_if(is_refused).await?.is_ok() {
         return Ok(201);
     }
     attempt.call("refund").await?;
@@ -51,7 +52,7 @@ pub(crate) async fn a_skip_is_stored(shop: Shop) {
         // A `MemoryStore` takes the later of the paused and the real time, so both must advance.
         std::thread::sleep(Duration::from_millis(100));
         let shipment = attempt.call("ship").skip_after(Duration::from_millis(50));
-        assert_eq!(shipment.await?, None);
+        assert_eq!(shipment.await?, Err(Skipped));
         Err("the invoice cannot be rendered".into())
     });
     assert_eq!(impatient.pay("a").await, "502 workflow-failed");
@@ -120,7 +121,7 @@ pub(crate) async fn the_limit_applies_again_after_the_decision_no_effect(shop: S
 pub(crate) async fn the_limit_is_no_timeout(shop: Shop) {
     let replica = shop.replica_with(async |mut attempt| {
         let charge = attempt.call("charge").skip_after(SECOND).await?;
-        assert_eq!(charge, Some(Some(5)));
+        assert_eq!(charge, Ok(Some(5)));
         Ok(201)
     });
     shop.provider.next("charge", Plan::WaitAtGate);
@@ -133,7 +134,7 @@ pub(crate) async fn the_limit_is_no_timeout(shop: Shop) {
 pub(crate) async fn a_fallback_result_is_no_skip(shop: Shop) {
     let replica = shop.replica_with(async |mut attempt| {
         let charge = attempt.call("charge").no_effect_if(is_refused);
-        assert_eq!(charge.or_result(None).skip_after(DAY).await?, Some(None));
+        assert_eq!(charge.or_result(None).skip_after(DAY).await?, Ok(None));
         Ok(402)
     });
     shop.provider.next("charge", Plan::RefuseConnection);

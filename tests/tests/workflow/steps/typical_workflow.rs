@@ -42,7 +42,7 @@ impl Workflow for Purchase {
         let charge = steps.call("charge", &order, KEYS, |key| {
             services.charge(key, order.total)
         });
-        let Some(Charge::Paid(id)) = charge.no_effect_if(is_refused).skip_after(DAY).await? else {
+        let Ok(Charge::Paid(id)) = charge.no_effect_if(is_refused).skip_after(DAY).await? else {
             return Ok(StatusCode::PAYMENT_REQUIRED.into_response());
         };
         steps

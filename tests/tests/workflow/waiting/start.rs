@@ -289,7 +289,9 @@ async fn the_worker_does_not_recreate_a_started_journal_that_the_store_has_lost(
 async fn an_id_collides_with_neither_a_request_nor_once() {
     let front = Shop::paused().front();
     let request_id = front.begin("a").await;
-    let job = front.runtime.once("a", async { Ok::<_, Infallible>(1) });
+    let job = front
+        .runtime
+        .once("a", DAY, async || Ok::<_, Infallible>(1));
     job.await.unwrap();
     let storage_key = front.id("a").await.to_string();
     for id in ["a", "A", "a ", &storage_key] {

@@ -210,7 +210,7 @@ async fn only_an_open_workflow_can_be_paused_resumed_or_cancelled() {
     let front = Shop::leased().front();
     assert_eq!(front.pay("a").await, "201");
     let runtime = &front.runtime;
-    let job = runtime.once("job", pending::<io::Result<()>>());
+    let job = runtime.once("job", DAY, pending::<io::Result<()>>);
     tokio::spawn(job.into_future());
     sleep(INTERVAL).await;
 

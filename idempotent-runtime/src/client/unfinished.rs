@@ -1,0 +1,63 @@
+//! Remembers a request, in case a middleware before `Retry` sends it again.
+
+use std::{collections::HashMap, sync::Arc};
+
+use axum::http::{Extensions, Method};
+use parking_lot::Mutex;
+use reqwest::{Body, Request, Url};
+use sha2::{Digest as _, Sha256};
+
+use crate::{clock::Instant, key::IdempotencyKey};
+
+/// The end of the last attempt without a response. The server may still work on this attempt, and
+/// answer the next one with a 409. So the client retries a 409 for a while after this time.
+pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
+
+/// What must be equal if a request is sent again. Its headers may differ, such as a new token.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct RequestId {
+    method: Method,
+    url: Url,
+    body_digest: [u8; 32],
+}
+
+/// A request that has had no final success yet.
+#[derive(Clone)]
+pub(super) struct Unfinished {
+    /// Used unless the caller has chosen a key.
+    pub(super) random_key: IdempotencyKey,
+    pub(super) lost_at: LostAt,
+}
+
+/// An extension, which all requests of one call share, also a request that refreshes a token.
+#[derive(Clone, Default)]
+struct UnfinishedRequests(HashMap<RequestId, Unfinished>);
+
+impl RequestId {
+    pub(super) fn of(request: &Request) -> Self {
+        let body = request.body().and_then(Body::as_bytes).unwrap_or_default();
+        Self {
+            method: request.method().clone(),
+            url: request.url().clone(),
+            body_digest: Sha256::digest(body).into(),
+        }
+    }
+
+    /// Returns what is known about this request, and remembers it if it is new.
+    pub(super) fn begin(&self, extensions: &mut Extensions) -> Unfinished {
+        let of_intent = extensions.get::<LostAt>().cloned();
+        let UnfinishedRequests(requests) = extensions.get_or_insert_default();
+        let request = requests.entry(self.clone()).or_insert_with(|| Unfinished {
+            random_key: IdempotencyKey::unique(),
+            lost_at: of_intent.unwrap_or_default(),
+        });
+        request.clone()
+    }
+
+    /// After a final success, the same request is a new operation.
+    pub(super) fn finish(&self, extensions: &mut Extensions) {
+        if let Some(UnfinishedRequests(requests)) = extensions.get_mut() {
+            requests.remove(self);
+        }
+    }
+}
