@@ -15,10 +15,12 @@ use super::{
 use crate::telemetry::metrics;
 
 const NO_KEY: &str = "the entry is encrypted, but this replica has no encryption key: keep the \
-    entry, and pass the key to `RuntimeBuilder::encryption` (feature `encryption`)";
+    entry, and pass the setting of the other replicas to `RuntimeBuilder::encryption` (feature \
+    `encryption`)";
 const WRONG_KEY: &str = "no encryption key of this replica can decrypt the entry: keep the entry, \
-    and add its key with `also_decrypt_with`. If no key is missing, the entry was changed, was \
-    written for another storage key or namespace, or comes from a newer version of this library";
+    and give this replica the encryption setting of the others. If all have dropped its key, add \
+    it with `also_decrypt_with`. If no key is missing, the entry was changed, was written \
+    for another storage key, or comes from a newer version of this library";
 const PLAINTEXT: &str = "the entry is not encrypted, so it is either older than the encryption or \
     forged: check it against your own data before you add `accept_plaintext`, which accepts both";
 const DROPPED: &str = "the request has finished, but the memory store had no room for its \
@@ -45,7 +47,7 @@ impl EncryptingStore {
 
     pub(super) fn encrypt(&self, key: &StorageKey, entry: Entry) -> Entry {
         match &self.encryption {
-            Some(encryption) => encryption.encrypt(self.namespace(), key, entry),
+            Some(encryption) => encryption.encrypt(key, entry),
             None => entry,
         }
     }
@@ -69,7 +71,7 @@ impl EncryptingStore {
             return Err(StoreError::unreadable(DROPPED));
         }
         encryption
-            .decrypt(self.namespace(), key, &entry)
+            .decrypt(key, &entry)
             .ok_or_else(|| reject(WRONG_KEY))
     }
 
@@ -92,7 +94,7 @@ impl EncryptingStore {
     fn decrypt_listed(&self, key: &StorageKey, journal: &mut JournalEntry) -> Result<()> {
         if let Some(encryption) = self.encryption_for(&journal.fingerprint)? {
             *journal = encryption
-                .decrypt_listed(self.namespace(), key, journal)
+                .decrypt_listed(key, journal)
                 .ok_or_else(|| reject(WRONG_KEY))?;
         }
         Ok(())

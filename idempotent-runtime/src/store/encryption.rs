@@ -38,9 +38,6 @@ const NONCE_BYTES: usize = 24;
 /// request gets a 503, and the handler does not run. The [guide](crate::guide::encryption) shows
 /// how to turn encryption on and how to rotate a key without downtime.
 ///
-/// Give each service its own key. Otherwise, services whose stores have no namespace would accept
-/// each other's entries.
-///
 /// ```
 /// use idempotent_runtime::{
 ///     BoxError, Caller, IdempotencyRuntime,
@@ -67,7 +64,10 @@ pub struct Encryption {
 impl Encryption {
     /// Encrypts and decrypts with `key`, and rejects records and journals in plaintext.
     ///
-    /// If your store already has entries, begin with [`decrypt_only`](Self::decrypt_only).
+    /// **Each namespace needs its own key.** If two services, or staging and production, shared a
+    /// key, each would accept an entry that somebody has copied from the other.
+    ///
+    /// If your store already has entries, begin with [`write_plaintext`](Self::write_plaintext).
     pub fn new(key: EncryptionKey) -> Self {
         Self {
             write_key: Some(key.clone()),
@@ -76,9 +76,12 @@ impl Encryption {
         }
     }
 
-    /// Still writes and accepts plaintext, but can read what other replicas encrypt with `key`.
-    /// Deploy this to all replicas before the first one encrypts.
-    pub fn decrypt_only(key: EncryptionKey) -> Self {
+    /// Writes and accepts plaintext, but can also read what other replicas encrypt with `key`.
+    ///
+    /// This is only the first step of turning encryption on, or the last step of turning it off. A
+    /// replica that was forgotten in a later deployment needs the setting of the other replicas
+    /// instead.
+    pub fn write_plaintext(key: EncryptionKey) -> Self {
         Self {
             write_key: None,
             read_keys: vec![key],
@@ -105,11 +108,11 @@ impl Encryption {
     }
 
     /// Returns `entry` unchanged if no key encrypts.
-    pub(super) fn encrypt(&self, namespace: &str, storage_key: &StorageKey, entry: Entry) -> Entry {
+    pub(super) fn encrypt(&self, storage_key: &StorageKey, entry: Entry) -> Entry {
         let Some(encryption_key) = &self.write_key else {
             return entry;
         };
-        let address = EntryAddress::new(namespace, storage_key, entry.token());
+        let address = EntryAddress::new(storage_key, entry.token());
         match entry {
             Entry::Claim(claim) => Entry::Claim(self.hide_fingerprint(claim)),
             Entry::Journal(mut journal) => {
@@ -138,13 +141,8 @@ impl Encryption {
     }
 
     /// Returns `None` unless one of the keys has encrypted this record or journal for this place.
-    pub(super) fn decrypt(
-        &self,
-        namespace: &str,
-        storage_key: &StorageKey,
-        entry: &Entry,
-    ) -> Option<Entry> {
-        let address = EntryAddress::new(namespace, storage_key, entry.token());
+    pub(super) fn decrypt(&self, storage_key: &StorageKey, entry: &Entry) -> Option<Entry> {
+        let address = EntryAddress::new(storage_key, entry.token());
         match entry {
             Entry::Claim(_) => None,
             Entry::Journal(journal) => {
@@ -161,11 +159,10 @@ impl Encryption {
     /// Like [`decrypt`](Self::decrypt), for a journal in a list, which may have only its summary.
     pub(super) fn decrypt_listed(
         &self,
-        namespace: &str,
         storage_key: &StorageKey,
         journal: &JournalEntry,
     ) -> Option<JournalEntry> {
-        let address = EntryAddress::new(namespace, storage_key, journal.version);
+        let address = EntryAddress::new(storage_key, journal.version);
         let only_summary = [(Part::Summary, &*journal.content)];
         self.decrypt_lines(&address, journal, &lines(&journal.content))
             .or_else(|| self.decrypt_lines(&address, journal, &only_summary))
@@ -240,27 +237,21 @@ enum Part {
 
 /// Where a ciphertext is stored. A copy in any other place cannot be decrypted.
 struct EntryAddress<'a> {
-    namespace: &'a str,
     storage_key: &'a StorageKey,
     token: Token,
 }
 
 impl<'a> EntryAddress<'a> {
-    fn new(namespace: &'a str, storage_key: &'a StorageKey, token: Token) -> Self {
-        Self {
-            namespace,
-            storage_key,
-            token,
-        }
+    fn new(storage_key: &'a StorageKey, token: Token) -> Self {
+        Self { storage_key, token }
     }
 
-    /// Only the last field has a variable length, so the fields need no separators.
+    /// Each field has a fixed length, so the fields need no separators.
     fn associated_data(&self, part: Part) -> Vec<u8> {
-        let fields: [&[u8]; 4] = [
+        let fields: [&[u8]; 3] = [
             &[FORMAT, part as u8],
             self.storage_key.as_bytes(),
             self.token.as_bytes(),
-            self.namespace.as_bytes(),
         ];
         fields.concat()
     }

@@ -258,9 +258,6 @@ pub trait Store: Any + Send + Sync {
     /// So a wrapper must pass each key and each entry on unchanged. It sees entries as they are
     /// stored, and each [encrypted](crate::guide::encryption) record has the status 200.
     ///
-    /// Encrypted entries are bound to the namespace, which the runtime also finds through this
-    /// method. If you add or remove the method later, the earlier entries cannot be decrypted.
-    ///
     /// ```
     /// use idempotent_runtime::store::{Entry, Put, Result, StorageKey, Store, Token};
     /// use std::time::{Duration, Instant};

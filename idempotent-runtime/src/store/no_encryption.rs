@@ -11,7 +11,7 @@ impl Encryption {
         match *self {}
     }
 
-    pub(super) fn encrypt(&self, _: &str, _: &StorageKey, _: Entry) -> Entry {
+    pub(super) fn encrypt(&self, _: &StorageKey, _: Entry) -> Entry {
         match *self {}
     }
 
@@ -19,16 +19,11 @@ impl Encryption {
         match *self {}
     }
 
-    pub(super) fn decrypt(&self, _: &str, _: &StorageKey, _: &Entry) -> Option<Entry> {
+    pub(super) fn decrypt(&self, _: &StorageKey, _: &Entry) -> Option<Entry> {
         match *self {}
     }
 
-    pub(super) fn decrypt_listed(
-        &self,
-        _: &str,
-        _: &StorageKey,
-        _: &JournalEntry,
-    ) -> Option<JournalEntry> {
+    pub(super) fn decrypt_listed(&self, _: &StorageKey, _: &JournalEntry) -> Option<JournalEntry> {
         match *self {}
     }
 }

@@ -247,12 +247,12 @@ async fn a_dump_of_postgres_has_no_secret() {
 }
 
 #[tokio::test]
-async fn a_store_for_transactions_has_no_secret_and_binds_its_own_namespace() {
+async fn a_store_for_transactions_has_no_secret() {
     assert_hidden(async |encryption| {
         let database = PostgresDatabase::new().await;
         let store = stores::postgres(database.pool(4)).await;
         keep_history(&database).await;
-        let main: AnyStore = Arc::new(MemoryStore::with_namespace("main").unwrap());
+        let main: AnyStore = Arc::new(MemoryStore::new());
         let builder = builder(&main, encryption.clone()).transactions(store.clone());
         let mut writer = Writer::new(Arc::new(store), encryption.clone());
         writer.replica = Replica::build(builder);

@@ -18,8 +18,8 @@ use super::{
 /// The first route gets a record, and the second an open journal.
 const PATHS: [&str; 2] = ["/plain", "/order"];
 
-fn memory(namespace: &str) -> AnyStore {
-    Arc::new(MemoryStore::with_namespace(namespace).unwrap())
+fn memory() -> AnyStore {
+    Arc::new(MemoryStore::new())
 }
 
 async fn write(replica: &Replica, path: &str, body: &str) -> StorageKey {
@@ -53,7 +53,7 @@ async fn assert_rejected(store: &AnyStore, path: &str, body: &str) {
 #[tokio::test(start_paused = true)]
 async fn each_changed_byte_and_each_truncation_of_a_ciphertext_is_rejected() {
     for path in PATHS {
-        let store = memory("orders");
+        let store = memory();
         let replica = Replica::encrypting(&store);
         let id = write(&replica, path, "tea").await;
         let entry = read(&store, id).await;
@@ -81,7 +81,7 @@ async fn each_changed_byte_and_each_truncation_of_a_ciphertext_is_rejected() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_under_another_storage_key_is_rejected() {
     for path in PATHS {
-        let (source, target) = (memory("orders"), memory("orders"));
+        let (source, target) = (memory(), memory());
         let replica = Replica::encrypting(&source);
         let tea = write(&replica, path, "tea").await;
         let coffee = write(&replica, path, "coffee").await;
@@ -91,15 +91,12 @@ async fn a_copy_under_another_storage_key_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_is_accepted_only_in_the_same_namespace() {
+async fn an_unchanged_copy_is_accepted() {
     for path in PATHS {
-        let [source, same, other] = ["orders", "orders", "billing"].map(memory);
+        let (source, target) = (memory(), memory());
         let id = write(&Replica::encrypting(&source), path, "tea").await;
-        overwrite(&other, id, read(&source, id).await).await;
-        assert_rejected(&other, path, "tea").await;
-
-        overwrite(&same, id, read(&source, id).await).await;
-        let replica = Replica::encrypting(&same);
+        overwrite(&target, id, read(&source, id).await).await;
+        let replica = Replica::encrypting(&target);
         assert_eq!(replica.send(path, "tea").await.status, 201);
         assert_eq!(replica.effects.runs.count(), 0);
     }
@@ -108,7 +105,7 @@ async fn a_copy_is_accepted_only_in_the_same_namespace() {
 #[tokio::test(start_paused = true)]
 async fn a_changed_token_or_version_is_rejected() {
     for path in PATHS {
-        let store = memory("orders");
+        let store = memory();
         let id = write(&Replica::encrypting(&store), path, "tea").await;
         let mut entry = read(&store, id).await;
         match &mut entry {
@@ -123,7 +120,7 @@ async fn a_changed_token_or_version_is_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn a_summary_is_rejected_as_a_journal() {
-    let store = memory("orders");
+    let store = memory();
     let body = large("tea");
     let id = Replica::encrypting(&store).leave_open(&body).await;
     let entry = read(&store, id).await;
@@ -142,7 +139,7 @@ async fn a_summary_is_rejected_as_a_journal() {
 #[tokio::test(start_paused = true)]
 async fn plaintext_is_rejected_also_inside_an_encrypted_entry() {
     for path in PATHS {
-        let (forged, store) = (memory("orders"), memory("orders"));
+        let (forged, store) = (memory(), memory());
         let id = write(&Replica::new(&forged, None), path, "tea").await;
         assert_rejected(&forged, path, "tea").await;
         assert_eq!(Replica::encrypting(&forged).listed().await, []);
@@ -159,7 +156,7 @@ async fn plaintext_is_rejected_also_inside_an_encrypted_entry() {
 async fn no_nonce_is_used_twice() {
     let mut nonces = HashSet::new();
     for _ in 0..10 {
-        let store = memory("orders");
+        let store = memory();
         let replica = Replica::encrypting(&store);
         let record = read(&store, replica.complete("/plain", "tea").await).await;
         nonces.insert(content(&record)[1..25].to_vec());
@@ -174,7 +171,7 @@ async fn no_nonce_is_used_twice() {
 
 #[tokio::test(start_paused = true)]
 async fn start_reports_a_forged_claim() {
-    let store = memory("orders");
+    let store = memory();
     let id = OperatorHandle::id_of_workflow("order-1").unwrap();
     overwrite(&store, id, Entry::Claim(claim(Token::unique()))).await;
     let started = Replica::encrypting(&store).start("order-1").await;
@@ -183,7 +180,7 @@ async fn start_reports_a_forged_claim() {
 
 #[tokio::test(start_paused = true)]
 async fn the_fingerprint_of_a_forged_claim_is_not_compared() {
-    let store = memory("orders");
+    let store = memory();
     let replica = Replica::encrypting(&store);
     let id = replica.complete("/plain", "tea").await;
     overwrite(&store, id, Entry::Claim(claim(Token::unique()))).await;

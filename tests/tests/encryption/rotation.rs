@@ -14,7 +14,7 @@ use super::{
 fn stage(number: usize) -> Option<Encryption> {
     Some(match number {
         0 => return None,
-        1 => Encryption::decrypt_only(old_key()),
+        1 => Encryption::write_plaintext(old_key()),
         2 => Encryption::new(old_key()).accept_plaintext(),
         3 => Encryption::new(old_key()),
         4 => Encryption::new(old_key()).also_decrypt_with(new_key()),

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    async_trait,
+    MemoryStore, async_trait,
     store::{Encryption, Entry, Put, Result, StorageKey, Store, Token},
 };
 use idempotent_tests::postgres::PostgresDatabase;
@@ -17,6 +17,7 @@ use super::{
 /// Keeps a copy of each entry that it reads or writes.
 struct RecordingStore {
     inner: AnyStore,
+    has_inner: bool,
     seen: Arc<Mutex<Vec<Entry>>>,
 }
 
@@ -38,7 +39,7 @@ impl Store for RecordingStore {
     }
 
     fn inner(&self) -> Option<&dyn Store> {
-        Some(&self.inner)
+        self.has_inner.then_some(&self.inner)
     }
 }
 
@@ -51,6 +52,7 @@ async fn a_wrapper_sees_only_ciphertext_which_a_replica_without_it_can_read() {
         let seen = Arc::default();
         let recording: AnyStore = Arc::new(RecordingStore {
             inner,
+            has_inner: true,
             seen: Arc::clone(&seen),
         });
         let wrapped = Replica::new(&recording, encryption.clone()).with_pool(database.pool(1));
@@ -68,5 +70,20 @@ async fn a_wrapper_sees_only_ciphertext_which_a_replica_without_it_can_read() {
             let has_secret = String::from_utf8_lossy(&bytes).contains("secret-");
             assert_eq!(has_secret, encryption.is_none(), "{path}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_wrapper_can_be_added_with_or_without_inner() {
+    let store: AnyStore = Arc::new(MemoryStore::with_namespace("orders").unwrap());
+    Replica::encrypting(&store).complete("/plain", "tea").await;
+    for has_inner in [false, true] {
+        let wrapper: AnyStore = Arc::new(RecordingStore {
+            inner: Arc::clone(&store),
+            has_inner,
+            seen: Arc::default(),
+        });
+        let retry = Replica::encrypting(&wrapper).send("/plain", "tea").await;
+        retry.assert_replayed(201);
     }
 }

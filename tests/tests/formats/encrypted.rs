@@ -29,7 +29,7 @@ fn without_key() -> RuntimeBuilder {
     IdempotencyRuntime::builder(Caller::shared())
 }
 
-/// The namespace is part of the associated data.
+/// The provider keys in the fixtures depend on the namespace.
 fn empty_store() -> Arc<dyn Store> {
     Arc::new(MemoryStore::with_namespace("tests").unwrap())
 }
