@@ -227,17 +227,17 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
     let subject = options.expression("subject").map(|subject| {
         let (at, subject) = value(subject);
         quote_spanned! {at=> subject: #some({
-            use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadText as _};
-            __idempotent_bounds::subject(
-                (&&__idempotent_bounds::TextValue(#subject)).__idempotent_subject().as_deref(),
+            use #runtime::__private::argument_values::{self as __idempotent_read, ReadText as _};
+            __idempotent_read::subject(
+                (&&__idempotent_read::TextValue(#subject)).__idempotent_subject().as_deref(),
             )
         }),}
     });
     let key = options.expression("key").map(|key| {
         let (at, key) = value(key);
         quote_spanned! {at=> key: {
-            use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadKey as _};
-            (&&&&&&__idempotent_bounds::KeyValue(#key)).__idempotent_key()
+            use #runtime::__private::argument_values::{self as __idempotent_read, ReadKey as _};
+            (&&&&&&__idempotent_read::KeyValue(#key)).__idempotent_key()
         },}
     });
     let compared = options
@@ -248,13 +248,13 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
         // `compare = ()` must also replace the body, so it compares a constant.
         let nothing = is_unit(expression).then(|| parse_quote!(""));
         let (at, compared) = value(nothing.as_ref().unwrap_or(expression));
-        quote_spanned!(at=> &(&&__idempotent_bounds::TextValue(#compared)).__idempotent_compared())
+        quote_spanned!(at=> &(&&__idempotent_read::TextValue(#compared)).__idempotent_compared())
     });
     let compared: Vec<_> = compared.collect();
     let compared = (!compared.is_empty()).then(|| {
         quote! { compared: {
-            use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadText as _};
-            #some(__idempotent_bounds::compared(&[#(#compared),*]))
+            use #runtime::__private::argument_values::{self as __idempotent_read, ReadText as _};
+            #some(__idempotent_read::compared(&[#(#compared),*]))
         },}
     });
     // Clippy reports a `..` after all fields.

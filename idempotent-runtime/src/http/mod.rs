@@ -28,6 +28,8 @@ mod finish_request;
 
 mod options;
 #[doc(hidden)]
+pub mod argument_values;
+#[doc(hidden)]
 pub mod handler_bounds;
 mod verdict_rule;
 mod problem;

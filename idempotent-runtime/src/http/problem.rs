@@ -65,21 +65,28 @@ pub(super) enum Problem<'a> {
     Grpc,
 }
 
-/// A problem, before the protocol of the runtime is applied.
+/// What a response says about a problem.
 struct Description {
     status: StatusCode,
     /// The last part of the problem type, or [`BLANK`].
     name: &'static str,
+    /// `None` if the status says enough.
+    retry: Option<RetryAdvice>,
+    /// True if a retry after a second can succeed.
+    has_retry_after: bool,
     title: &'static str,
     detail: String,
 }
 
 impl Problem<'_> {
-    fn describe(&self, header: &str) -> Description {
+    /// `header` and `reused_status` come from the protocol of the runtime.
+    fn describe(&self, header: &str, reused_status: Option<StatusCode>) -> Description {
         match self {
             Self::KeyMissing => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-missing",
+                retry: Some(RetryAdvice::NewKey),
+                has_retry_after: false,
                 title: "Idempotency key missing",
                 detail: format!(
                     "This operation needs the `{header}` header: send a new key with each new \
@@ -89,12 +96,16 @@ impl Problem<'_> {
             Self::KeyMalformed(why) => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-malformed",
+                retry: Some(RetryAdvice::NewKey),
+                has_retry_after: false,
                 title: "Idempotency key malformed",
                 detail: format!("The `{header}` header {why}."),
             },
             Self::ArgumentKeyMissing => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-missing",
+                retry: Some(RetryAdvice::NewKey),
+                has_retry_after: false,
                 title: "Idempotency key missing",
                 detail: "This operation uses an id from the request, such as the id of an event, \
                     as the idempotency key. This request does not contain the id."
@@ -103,6 +114,8 @@ impl Problem<'_> {
             Self::ArgumentKeyMalformed(error) => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-malformed",
+                retry: Some(RetryAdvice::NewKey),
+                has_retry_after: false,
                 title: "Idempotency key malformed",
                 detail: format!(
                     "The service cannot use the idempotency key that it has found in this request: \
@@ -112,6 +125,8 @@ impl Problem<'_> {
             Self::KeyGuessable => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-malformed",
+                retry: Some(RetryAdvice::NewKey),
+                has_retry_after: false,
                 title: "Idempotency key malformed",
                 detail:
                     "The idempotency key of this operation must be a random UUID (version 4 or 7). \
@@ -121,6 +136,8 @@ impl Problem<'_> {
             Self::HeaderRepeated(name) => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: BLANK,
+                retry: None,
+                has_retry_after: false,
                 title: "Bad Request",
                 detail: format!(
                     "The `{name}` header is sent more than once: send it once, and keep the \
@@ -130,6 +147,8 @@ impl Problem<'_> {
             Self::UploadStalled => Description {
                 status: StatusCode::REQUEST_TIMEOUT,
                 name: BLANK,
+                retry: None,
+                has_retry_after: false,
                 title: "Request Timeout",
                 detail: "The request body did not arrive in time. Send the request again with the \
                     same key."
@@ -138,6 +157,8 @@ impl Problem<'_> {
             Self::BodyTooLarge(limit) => Description {
                 status: StatusCode::PAYLOAD_TOO_LARGE,
                 name: BLANK,
+                retry: None,
+                has_retry_after: false,
                 title: "Content Too Large",
                 detail: format!(
                     "The request body is larger than {limit} bytes, which is the limit for \
@@ -147,24 +168,32 @@ impl Problem<'_> {
             Self::BodyOverLimit => Description {
                 status: StatusCode::PAYLOAD_TOO_LARGE,
                 name: BLANK,
+                retry: None,
+                has_retry_after: false,
                 title: "Content Too Large",
                 detail: "The request body is larger than this operation accepts.".to_owned(),
             },
             Self::BodyUnreadable => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: BLANK,
+                retry: None,
+                has_retry_after: false,
                 title: "Bad Request",
                 detail: "The request body ended before it was complete.".to_owned(),
             },
             Self::Grpc => Description {
                 status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
                 name: BLANK,
+                retry: None,
+                has_retry_after: false,
                 title: "Unsupported Media Type",
                 detail: GRPC_DETAIL.to_owned(),
             },
             Self::CallerUnidentified => Description {
                 status: StatusCode::INTERNAL_SERVER_ERROR,
                 name: "caller-unidentified",
+                retry: Some(RetryAdvice::SameKey),
+                has_retry_after: false,
                 title: "Caller unidentified",
                 detail: "The service cannot identify the caller, so it cannot use the key. The \
                     request was not processed."
@@ -173,6 +202,8 @@ impl Problem<'_> {
             Self::Misconfigured => Description {
                 status: StatusCode::INTERNAL_SERVER_ERROR,
                 name: "misconfigured",
+                retry: Some(RetryAdvice::SameKey),
+                has_retry_after: false,
                 title: "Service misconfigured",
                 detail: "The service is misconfigured, and its log says why. A request that has \
                     begun may still finish. When this is fixed, retry with the same key to get the \
@@ -182,6 +213,8 @@ impl Problem<'_> {
             Self::WorkflowFailed => Description {
                 status: StatusCode::BAD_GATEWAY,
                 name: "workflow-failed",
+                retry: Some(RetryAdvice::SameKey),
+                has_retry_after: false,
                 title: "Workflow failed",
                 detail: "This request has not finished, and the service may continue it. Do not \
                     use a new key: send it again with the same key to get the result."
@@ -190,6 +223,8 @@ impl Problem<'_> {
             Self::StepsDiverged => Description {
                 status: StatusCode::CONFLICT,
                 name: "steps-diverged",
+                retry: Some(RetryAdvice::SameKey),
+                has_retry_after: false,
                 title: "Steps diverged",
                 detail: "This request has taken effect in part, and the service may continue it \
                     later. Do not use a new key: retry later with the same key to get the result, \
@@ -199,6 +234,8 @@ impl Problem<'_> {
             Self::InputTooLarge => Description {
                 status: StatusCode::PAYLOAD_TOO_LARGE,
                 name: BLANK,
+                retry: None,
+                has_retry_after: false,
                 title: "Content Too Large",
                 detail: "This request has more data than the operation can store. It was not \
                     processed."
@@ -207,12 +244,14 @@ impl Problem<'_> {
             Self::ResponseUnavailable(_) => Description {
                 status: StatusCode::CONFLICT,
                 name: "response-unavailable",
+                retry: Some(RetryAdvice::Never),
+                has_retry_after: false,
                 title: "Response unavailable",
                 detail: "This request has taken effect, at least in part, but its result is not \
                     available: look up what has happened, and do not send the request again."
                     .to_owned(),
             },
-            Self::Rejected(rejection) => describe_rejection(*rejection),
+            Self::Rejected(rejection) => describe_rejection(*rejection, reused_status),
         }
     }
 
@@ -234,16 +273,18 @@ impl Problem<'_> {
         let Description {
             status,
             name,
+            retry,
+            has_retry_after,
             title,
             detail,
-        } = self.describe(header);
+        } = self.describe(
+            header,
+            runtime.and_then(|runtime| runtime.protocol.reused_status),
+        );
         let record = match self {
             Self::ResponseUnavailable(record) => Some(record),
             _ => None,
         };
-        let reused = runtime.and_then(|runtime| runtime.protocol.reused_status);
-        let reused = reused.filter(|_| name == "key-reused");
-        let status = reused.unwrap_or(status);
         let document = ProblemDetails {
             name,
             r#type: if name == BLANK {
@@ -254,15 +295,7 @@ impl Problem<'_> {
             title,
             status: status.as_u16(),
             detail,
-            retry: match name {
-                BLANK => None,
-                "key-missing" | "key-malformed" => Some(RetryAdvice::NewKey),
-                _ if matches!(self, Self::Rejected(Rejection::KeyInUse)) => {
-                    Some(RetryAdvice::SameKey)
-                }
-                "key-reused" | "response-unavailable" => Some(RetryAdvice::Never),
-                _ => Some(RetryAdvice::SameKey),
-            },
+            retry,
             original_status: record.map(|record| record.status.as_u16()),
             reference,
         };
@@ -277,10 +310,7 @@ impl Problem<'_> {
         *response.status_mut() = status;
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-        if matches!(
-            name,
-            "in-flight" | "store-unavailable" | "workflow-unavailable" | "overloaded"
-        ) {
+        if has_retry_after {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         // A protocol can replace the body, so the field `retry` is not enough.
@@ -300,11 +330,16 @@ impl Problem<'_> {
     }
 }
 
-fn describe_rejection(rejection: Rejection) -> Description {
+fn describe_rejection(rejection: Rejection, reused_status: Option<StatusCode>) -> Description {
     match rejection {
         Rejection::KeyReused | Rejection::KeyInUse => Description {
-            status: StatusCode::UNPROCESSABLE_ENTITY,
+            status: reused_status.unwrap_or(StatusCode::UNPROCESSABLE_ENTITY),
             name: "key-reused",
+            retry: match rejection {
+                Rejection::KeyInUse => Some(RetryAdvice::SameKey),
+                _ => Some(RetryAdvice::Never),
+            },
+            has_retry_after: false,
             title: "Idempotency key reused",
             detail: "This key was used with a different payload, and that request may have taken \
                 effect. To retry that request, send it unchanged."
@@ -313,6 +348,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::InFlight => Description {
             status: StatusCode::CONFLICT,
             name: "in-flight",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: true,
             title: "Request in flight",
             detail:
                 "A request with this key is still being processed, or was interrupted a moment ago \
@@ -322,6 +359,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::OutcomeUnknown => Description {
             status: StatusCode::CONFLICT,
             name: "outcome-unknown",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: false,
             title: "Outcome unknown",
             detail:
                 "This request may have taken effect, and the service has to find out first. Do not \
@@ -331,6 +370,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::WorkflowParked => Description {
             status: StatusCode::CONFLICT,
             name: "workflow-parked",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: false,
             title: "Workflow parked",
             detail: "This request waits for an operator of the service, and may continue. Do not \
                 use a new key: retry later with the same key to get the result."
@@ -339,6 +380,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::WorkflowUnavailable => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "workflow-unavailable",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: true,
             title: "Workflow unavailable",
             detail: "This server cannot continue the request, but another one may. Do not use a \
                 new key: retry with the same key to get the result."
@@ -347,6 +390,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::TooManyWorkflows => Description {
             status: StatusCode::TOO_MANY_REQUESTS,
             name: "too-many-unfinished",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: false,
             title: "Too many unfinished requests",
             detail:
                 "You have too many unfinished requests, so this one was not processed. Send it \
@@ -356,6 +401,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::StoreUnavailable | Rejection::RecordUnreadable => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "store-unavailable",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: true,
             title: "Idempotency store unavailable",
             detail: "The service cannot use its idempotency store now. A request that has begun \
                 may still finish. Send this one again, with the same key if it has one."
@@ -364,6 +411,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::Overloaded => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "overloaded",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: true,
             title: "Overloaded",
             detail: "The service is processing too many requests: retry with the same key."
                 .to_owned(),
@@ -371,6 +420,8 @@ fn describe_rejection(rejection: Rejection) -> Description {
         Rejection::TransactionFailed => Description {
             status: StatusCode::INTERNAL_SERVER_ERROR,
             name: "transaction-failed",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: false,
             title: "Transaction failed",
             detail: "The changes of this request may not have been saved. Send it again with the \
                 same key to find out. If it has no key, look up whether it has taken effect."
@@ -381,7 +432,7 @@ fn describe_rejection(rejection: Rejection) -> Description {
 
 /// The name of the problem type, such as `key-reused`.
 pub(super) fn rejection_name(rejection: Rejection) -> &'static str {
-    describe_rejection(rejection).name
+    describe_rejection(rejection, None).name
 }
 
 /// The response to a request that the engine has rejected.
