@@ -15,6 +15,7 @@ concurrency:
 
 env:
   CARGO_INCREMENTAL: 0
+  INSTALL_WITHOUT_ASKING: 1
 
 jobs:
   gate:

@@ -11,6 +11,7 @@ permissions:
 
 env:
   CARGO_INCREMENTAL: 0
+  INSTALL_WITHOUT_ASKING: 1
 
 jobs:
   new-service:

@@ -88,7 +88,8 @@
         unreachable_pub,
         unused_imports,
         rustdoc::broken_intra_doc_links,
-        reason = "the engine, the stores and the settings are the same with and without workflows"
+        reason = "the engine, the stores and the settings are the same with and without workflows. \
+            The gate `features` lints each store with `workflow` on, so little can hide here"
     )
 )]
 

@@ -3,7 +3,7 @@
 #![expect(
     clippy::missing_errors_doc,
     clippy::missing_panics_doc,
-    reason = "a test fails by panicking"
+    reason = "only tests call these functions"
 )]
 
 use std::{

@@ -1,8 +1,7 @@
 //! Building, configuring and installing a runtime.
 #![expect(
     clippy::unchecked_time_subtraction,
-    clippy::duration_suboptimal_units,
-    reason = "a test fails by panicking"
+    reason = "the tests subtract a small constant from the bounds of settings"
 )]
 
 use std::time::Duration;
@@ -15,7 +14,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::http::{Runs, keyed, send};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn build(settings: Settings) -> Result<IdempotencyRuntime, Error> {
     IdempotencyRuntime::builder(Caller::shared())
@@ -32,7 +31,7 @@ fn bounds_are_inclusive() {
         Settings::default().lease(Duration::from_secs(1)),
         Settings::default().lease(HOUR),
         Settings::default().wait(Duration::ZERO),
-        Settings::default().wait(Duration::from_secs(60)),
+        Settings::default().wait(Duration::from_mins(1)),
         Settings::default().store_timeout(Duration::from_millis(1)),
         Settings::default()
             .max_request_bytes(1)
@@ -57,7 +56,7 @@ fn bounds_are_inclusive() {
         ("lease", Settings::default().lease(HOUR + tick)),
         (
             "wait",
-            Settings::default().wait(Duration::from_secs(60) + tick),
+            Settings::default().wait(Duration::from_mins(1) + tick),
         ),
         (
             "store_timeout",
@@ -174,7 +173,7 @@ fn settings_are_read_from_texts_and_numbers() {
     }"#;
     let settings: Settings = serde_json::from_str(json).unwrap();
     let expected = Settings::default()
-        .retention(Duration::from_secs(5400))
+        .retention(Duration::from_mins(90))
         .lease(Duration::from_secs(15))
         .wait(Duration::ZERO)
         .store_timeout(Duration::from_millis(250))

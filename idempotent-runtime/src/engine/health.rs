@@ -116,7 +116,9 @@ impl Engine {
         // The claim of another replica shows that the store accepts claims, but its lock does not.
         if let Put::Locked = self.claim_and_release(&shared_key).await? {
             let own_key = StorageKey::from_bytes(random::bytes());
-            self.claim_and_release(&own_key).await?;
+            if let Put::Locked = self.claim_and_release(&own_key).await? {
+                return Err(StoreError::busy("the lock of an unused key is busy"));
+            }
         }
         Ok(())
     }

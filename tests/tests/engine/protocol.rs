@@ -1,6 +1,5 @@
 //! The shortest sequences of events in which a weaker protocol runs a handler twice, or gives two
-//! clients different responses. The model of the protocol has found them. A, B and C are requests
-//! with the same key.
+//! clients different responses. A, B and C are requests with the same key.
 
 use axum::{Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{

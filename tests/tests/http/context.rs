@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 #[idempotent]
 async fn contextual(context: IdempotencyContext, body: String) -> Json<Value> {
     Json(json!({
-        "key": context.key().map(|key| key.as_str()),
+        "key": context.key().map(IdempotencyKey::as_str),
         "guarded": context.is_guarded(),
         "body": body,
     }))
@@ -22,7 +22,7 @@ async fn contextual(context: IdempotencyContext, body: String) -> Json<Value> {
 
 #[idempotent]
 async fn contextual_last(context: IdempotencyContext) -> Json<Value> {
-    Json(json!({ "key": context.key().map(|key| key.as_str()) }))
+    Json(json!({ "key": context.key().map(IdempotencyKey::as_str) }))
 }
 
 #[tokio::test]

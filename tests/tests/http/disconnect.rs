@@ -236,7 +236,8 @@ fn a_handler_that_was_dropped_outside_of_a_runtime_finishes_on_its_last_one() {
         let it = Fixture::new();
         let mut run = Box::pin(it.app.clone().oneshot(keyed("/", "k", "40")));
         runtime.block_on(std::future::poll_fn(|cx| {
-            Poll::Ready(assert!(run.as_mut().poll(cx).is_pending()))
+            assert!(run.as_mut().poll(cx).is_pending());
+            Poll::Ready(())
         }));
         std::thread::spawn(move || drop(run)).join().unwrap();
         runtime.block_on(until(|| it.totals() == Totals::recorded(1)));
@@ -246,7 +247,8 @@ fn a_handler_that_was_dropped_outside_of_a_runtime_finishes_on_its_last_one() {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let mut run = Box::pin(it.app.clone().oneshot(keyed("/", "k", "40")));
     runtime.block_on(std::future::poll_fn(|cx| {
-        Poll::Ready(assert!(run.as_mut().poll(cx).is_pending()))
+        assert!(run.as_mut().poll(cx).is_pending());
+        Poll::Ready(())
     }));
     drop(runtime);
     drop(run);
@@ -330,8 +332,11 @@ fn no_wake_up_is_lost_when_a_handler_moves_to_another_task() {
         runtime.block_on(async {
             for n in 0..500 {
                 let mut run = Box::pin(app.clone().oneshot(keyed("/", &format!("k{n}"), "")));
-                std::future::poll_fn(|cx| Poll::Ready(assert!(run.as_mut().poll(cx).is_pending())))
-                    .await;
+                std::future::poll_fn(|cx| {
+                    assert!(run.as_mut().poll(cx).is_pending());
+                    Poll::Ready(())
+                })
+                .await;
                 let waker = wakers.recv().unwrap();
                 let wake = std::thread::spawn(move || waker.wake());
                 drop(run);
@@ -349,7 +354,7 @@ tokio::task_local! {
 #[idempotent]
 async fn local(State(counts): State<Counts>) -> String {
     let _ = counts.began.add();
-    TENANT.with(|tenant| tenant.to_string())
+    TENANT.with(ToString::to_string)
 }
 
 #[test]

@@ -2,11 +2,9 @@
 #![expect(
     clippy::cast_precision_loss,
     clippy::float_cmp,
-    clippy::redundant_closure_for_method_calls,
-    clippy::unit_arg,
-    clippy::unwrap_used,
-    reason = "a test fails by panicking"
+    reason = "gauges are floats, and the tests compare them with small whole numbers"
 )]
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod setup;
 mod key;

@@ -61,10 +61,8 @@ impl Totals {
                 DebugValue::Counter(n) => *self.1.entry(name).or_default() += n as f64,
                 DebugValue::Gauge(n) => *self.1.entry(name).or_default() += n.into_inner(),
                 DebugValue::Histogram(values) => {
-                    *self.1.entry(name).or_default() += values
-                        .into_iter()
-                        .map(|value| value.into_inner())
-                        .sum::<f64>();
+                    *self.1.entry(name).or_default() +=
+                        values.into_iter().map(f64::from).sum::<f64>();
                 }
             }
         }

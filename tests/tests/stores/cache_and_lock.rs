@@ -155,6 +155,26 @@ async fn a_slow_cache_that_rejects_writes_is_not_healthy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_lock_that_is_always_busy_is_not_healthy() {
+    struct AlwaysBusy;
+    #[idempotent_runtime::async_trait]
+    impl DistributedLock for AlwaysBusy {
+        async fn try_acquire(
+            &self,
+            _: &str,
+            _: Duration,
+            wait: Duration,
+        ) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
+            sleep(wait).await;
+            Ok(None)
+        }
+    }
+    let store = LockedStore::new(MapCache::default()).lock(AlwaysBusy);
+    let replica = Service::on([store]).replica();
+    assert!(!replica.runtime.health().await.is_guarded());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_that_was_given_up_keeps_the_lock_until_it_ends() {
     let replicas = Replicas::new();
     replicas.cache.writes.hang();

@@ -3,8 +3,11 @@
 
 #![expect(
     clippy::cast_precision_loss,
-    clippy::expect_used,
     clippy::float_cmp,
+    reason = "gauges are floats, and the tests compare them with small whole numbers"
+)]
+#![expect(
+    clippy::expect_used,
     clippy::indexing_slicing,
     clippy::unwrap_used,
     reason = "a test fails by panicking"
