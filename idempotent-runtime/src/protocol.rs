@@ -22,7 +22,7 @@ pub(crate) fn remove_own_headers(headers: &mut HeaderMap, settings: &Settings) {
 }
 
 /// The rules of an API standard for idempotency keys. The default is the IETF draft
-/// `draft-ietf-httpapi-idempotency-key-header-07`. This example follows the draft, but has
+/// `draft-ietf-httpapi-idempotency-key-header-09`. This example follows the draft, but has
 /// error responses of its own:
 ///
 /// ```
@@ -57,6 +57,9 @@ pub struct Protocol {
 impl Protocol {
     /// The rules of the Agentic Commerce Protocol, revision 2026-04-17, from section 6 of its RFC
     /// about checkouts. The [guide](crate::guide::settings#protocols) lists them.
+    ///
+    /// Keys belong to paths here. So for a running service, a switch to this preset is like a
+    /// [move](crate::guide::upgrades#moving-to-another-store-table-or-namespace).
     ///
     /// ACP also replays a 4xx, which this preset does not turn on. The reason is that a stored
     /// response **commits the writes of a handler with `transaction`**. Suppose that a handler marks

@@ -68,6 +68,8 @@ use crate::{
 /// - By default a 2xx is stored. A 408 or 504 is an unknown outcome, because the handler may have
 ///   been cancelled. Any other response frees the key. A [`Verdict`] changes this.
 /// - Keep a batch route out of the layer if it sends further requests through the router.
+/// - **The router must be one of Axum 0.8.** The layer also compiles with 0.7, but does not see the
+///   whole path there. Inside `nest`, it can then replay the response of another route.
 /// - gRPC is not supported. A gRPC request with a key is rejected.
 #[derive(Clone)]
 #[must_use = "a layer has no effect until it is added to a router"]

@@ -34,7 +34,7 @@ pub(crate) type ParsedKey = Result<IdempotencyKey, Error>;
 /// with each retry.
 ///
 /// A key has 1 to 255 characters of printable ASCII. `"abc"` with quotes and `abc` without quotes
-/// are the same key: draft-ietf-httpapi-idempotency-key-header-07, section 2.1, requires the
+/// are the same key: draft-ietf-httpapi-idempotency-key-header-09, section 2.1, requires the
 /// quotes, but most clients send none. A store gets only a digest of the key: see
 /// [`StorageKey`](crate::store::StorageKey).
 #[derive(Clone, PartialEq, Eq, Hash)]

@@ -216,11 +216,17 @@ impl RedisStore {
     /// `redis::aio::ConnectionManager`. The connection must reconnect by itself. Redis cannot wake
     /// waiting requests over this connection, so they poll the store at least every 250 ms.
     ///
-    /// This also works through a proxy without RESP3, such as twemproxy. The store cannot open a
-    /// second connection to find out why this one is silent. So requests get a 503 while it hangs
-    /// or reconnects, and fail open only after it has reported a refused connection, a missing
-    /// route or an unknown host. With its default retries, a `ConnectionManager` needs about ten
-    /// seconds for this. A host that drops all packets never counts as down.
+    /// This also works through a proxy without RESP3, such as twemproxy. **The proxy must choose
+    /// the shard by the hash tag of a key**, as twemproxy does with `hash_tag: "{}"`. Otherwise the
+    /// worker misses journals, and the health check does not notice. twemproxy also rejects the
+    /// command with which a `ConnectionManager` names its library, so call
+    /// `RedisConnectionInfo::set_skip_set_lib_name`.
+    ///
+    /// The store cannot open a second connection to find out why this one is silent. So requests
+    /// get a 503 while it hangs or reconnects, and fail open only after it has reported a refused
+    /// connection, a missing route or an unknown host. With its default retries, a
+    /// `ConnectionManager` needs about ten seconds for this. A host that drops all packets never
+    /// counts as down.
     ///
     /// # Errors
     ///
