@@ -59,7 +59,7 @@ pub struct Payments {
     provider: Provider,
 }
 
-#[expect(clippy::missing_panics_doc, reason = "a test fails by panicking")]
+#[expect(clippy::missing_panics_doc, reason = "only tests call this function")]
 impl Payments {
     /// A replica without a worker, so that only a retry continues a payment.
     pub fn on(store: impl Store) -> Self {

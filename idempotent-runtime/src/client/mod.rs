@@ -157,7 +157,8 @@
 //!
 //! A middleware that was added before [`Retry`] may send a request again, for example after a 401.
 //! The request keeps its key until it has had a final 2xx, if its method, URL and body are the
-//! same. For this, the middleware must pass on the `extensions` that it got, and not new ones.
+//! same. For this, the middleware must pass on the `extensions` that it got, and not new ones. A
+//! new token in the query makes it another URL, so such a request needs your own key.
 //!
 //! If a server recognizes its callers by their tokens
 //! ([`Caller::authorization`](crate::Caller::authorization)), a new token is a new caller, and the

@@ -25,9 +25,10 @@ use crate::{
 /// also lets a handler record its response in [its own transaction](crate::guide::own_transaction).
 ///
 /// Make the context an argument of the handler. If the handler extracts the context from a
-/// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None`, as for
-/// a request without a key or a handler without `#[idempotent]`. To get a key for a call to another
-/// service, use a [`Workflow`](crate::workflow::Workflow).
+/// `Request` instead, or an earlier argument takes it from a copy of the `Parts`, the context does
+/// not know the key. Then [`key`](Self::key) is `None`, as for a request without a key or a handler
+/// without `#[idempotent]`. To get a key for a call to another service, use a
+/// [`Workflow`](crate::workflow::Workflow).
 ///
 /// ```
 /// use idempotent_runtime::{IdempotencyContext, idempotent};
@@ -51,43 +52,15 @@ pub struct IdempotencyContext(Arc<RunContext>);
 /// that a handler below it does not claim the key again. The layer puts this value into the
 /// extensions.
 #[derive(Clone)]
-pub(super) struct BelowLayer {
-    /// A batch route can copy the extensions to other requests. Their keys tell them apart.
-    key: Option<HeaderValue>,
-}
+pub(super) struct BelowLayer;
 
-impl BelowLayer {
-    pub(super) fn new(headers: &HeaderMap, extensions: &Extensions) -> Self {
-        let header = runtime::key_header(runtime::of(extensions));
-        let key = headers.get(header).cloned();
-        Self { key }
-    }
-
-    pub(super) fn is_set(headers: &HeaderMap, extensions: &Extensions) -> bool {
-        let mark = extensions.get::<Self>();
-        mark.is_some_and(|mark| mark.key == Self::new(headers, extensions).key)
-    }
-}
-
-/// The extension in which the extractors of a request find its context.
-struct ContextSlot(IdempotencyContext);
-
-/// Until a request has taken the context, each copy of the extensions gets a new one. A batch route
-/// can give such copies to several requests. If they shared a context, one handler would record its
-/// response under the key of another.
-impl Clone for ContextSlot {
-    fn clone(&self) -> Self {
-        let Self(context) = self;
-        if context.has_begun() || context.0.is_taken.load(Ordering::Relaxed) {
-            return Self(context.clone());
-        }
-        Self(IdempotencyContext(Arc::new(RunContext {
-            original: Some(context.clone()),
-            has_seen_key: context.0.has_seen_key,
-            ..RunContext::default()
-        })))
-    }
-}
+/// The extension with the latest context of a request.
+///
+/// A batch route can copy its extensions to several requests. If they shared a context, one handler
+/// would record its response under the key of another. So each extractor makes its own context, and
+/// the request tells its key only to the contexts that came before it.
+#[derive(Clone)]
+struct LatestContext(IdempotencyContext);
 
 /// The data that all clones of a context share.
 #[derive(Default)]
@@ -99,11 +72,12 @@ struct RunContext {
     /// Set when the handler begins, which is after all extractors. `None` if the request has no
     /// key.
     run: OnceLock<Option<KeyedRun>>,
-    /// True if a request with a key will begin this context after its last extractor.
-    is_taken: AtomicBool,
-    /// The context in the extensions from which those of this request were copied. An earlier
-    /// extractor or middleware of the same request may hold it, so it learns the key too.
-    original: Option<IdempotencyContext>,
+    /// The context of an earlier extractor or middleware, which begins together with this one.
+    earlier: Option<IdempotencyContext>,
+    /// Tells this request from those to which it has passed its extensions.
+    key_header: Option<HeaderValue>,
+    /// True if the attribute or the layer has made this context, and will begin it.
+    is_final: bool,
     /// True if the request has met an attribute or a second layer below the layer. The response
     /// cannot carry this mark, because a layer in between may replace the response.
     is_guarded_twice: AtomicBool,
@@ -183,52 +157,60 @@ impl IdempotencyContext {
     /// Returns the context in the extensions. Ignores the context of another handler that has
     /// passed its request on to this one.
     pub(super) fn requested(headers: &HeaderMap, extensions: &Extensions) -> Option<Self> {
-        let context = Self::find(extensions)?;
-        (!context.has_begun() || BelowLayer::is_set(headers, extensions)).then(|| context.clone())
+        let context = Self::latest(extensions)?;
+        let is_own = !context.has_begun() || extensions.get::<BelowLayer>().is_some();
+        // A middleware may have removed the header.
+        let has_other_key = key_header(headers, extensions)
+            .is_some_and(|key| context.0.key_header.as_ref() != Some(key));
+        (is_own && !has_other_key).then(|| context.clone())
     }
 
-    fn find(extensions: &Extensions) -> Option<&Self> {
-        extensions.get().map(|ContextSlot(context)| context)
+    /// Returns the context that a request with a key will begin.
+    pub(super) fn for_run(parts: &mut Parts) -> Self {
+        Self::insert(parts, true)
+    }
+
+    fn insert(parts: &mut Parts, is_final: bool) -> Self {
+        let header = key_header(&parts.headers, &parts.extensions);
+        let latest = Self::latest(&parts.extensions);
+        let earlier =
+            latest.filter(|latest| !latest.is_final() && latest.0.key_header.as_ref() == header);
+        let has_header = !parts.method.is_safe() && header.is_some();
+        let context = Self(Arc::new(RunContext {
+            earlier: earlier.cloned(),
+            key_header: header.cloned(),
+            is_final,
+            has_seen_key: has_header || latest.and_then(Self::keyed_run).is_some(),
+            ..RunContext::default()
+        }));
+        parts.extensions.insert(LatestContext(context.clone()));
+        context
+    }
+
+    fn latest(extensions: &Extensions) -> Option<&Self> {
+        extensions.get().map(|LatestContext(context)| context)
     }
 
     fn has_begun(&self) -> bool {
         self.0.run.get().is_some()
     }
 
-    /// Returns the context in the extensions. If there is none, this adds a new one for the
-    /// arguments that follow.
-    fn of(parts: &mut Parts) -> Self {
-        Self::requested(&parts.headers, &parts.extensions).unwrap_or_else(|| {
-            let header = runtime::key_header(runtime::of(&parts.extensions));
-            let has_header = !parts.method.is_safe() && parts.headers.contains_key(header);
-            let running = Self::find(&parts.extensions).and_then(Self::keyed_run);
-            let context = Self(Arc::new(RunContext {
-                has_seen_key: has_header || running.is_some(),
-                ..RunContext::default()
-            }));
-            parts.extensions.insert(ContextSlot(context.clone()));
-            context
-        })
-    }
-
-    /// Returns the context for a request with a key.
-    pub(super) fn take(parts: &mut Parts) -> Self {
-        let context = Self::of(parts);
-        context.0.is_taken.store(true, Ordering::Relaxed);
-        context
+    fn is_final(&self) -> bool {
+        self.0.is_final || self.has_begun()
     }
 
     /// Called when the handler begins. `run` is `None` if the request has no key.
     pub(super) fn begin(&self, run: Option<KeyedRun>) {
-        if let Some(original) = &self.0.original
-            && run.is_some()
-            && !original.0.is_taken.load(Ordering::Relaxed)
-        {
-            original.begin(run.clone());
+        if let Some(earlier) = &self.0.earlier {
+            earlier.begin(run.clone());
         }
-        // Only an original can have begun already, with another request of a batch.
+        // Only the context of a batch route can have begun already, with another of its requests.
         drop(self.0.run.set(run));
     }
+}
+
+fn key_header<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<&'a HeaderValue> {
+    headers.get(runtime::key_header(runtime::of(extensions)))
 }
 
 impl fmt::Debug for IdempotencyContext {
@@ -245,6 +227,7 @@ impl<S: Sync> FromRequestParts<S> for IdempotencyContext {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::of(parts))
+        let context = Self::requested(&parts.headers, &parts.extensions).filter(Self::is_final);
+        Ok(context.unwrap_or_else(|| Self::insert(parts, false)))
     }
 }

@@ -191,7 +191,7 @@ fn without_key(request: &Request, key_source: KeySource) -> Option<Key> {
         warn_of_missing_runtime();
     }
     let context = || IdempotencyContext::requested(request.headers(), request.extensions());
-    if BelowLayer::is_set(request.headers(), request.extensions()) {
+    if request.extensions().get::<BelowLayer>().is_some() {
         if let Some(context) = context() {
             context.mark_guarded_twice();
         }
@@ -244,7 +244,7 @@ fn read_head(
         return Err(reject_grpc(&parts.extensions, &runtime));
     }
     let max_request_bytes = runtime.settings.max_request_bytes;
-    let context = IdempotencyContext::take(parts);
+    let context = IdempotencyContext::for_run(parts);
     let mut keyed = KeyedRequest::read(runtime, parts, context, key_source)?;
     if key_source == KeySource::Argument {
         // With the option `key`, such as `key = event.id`, the body is not compared. So the

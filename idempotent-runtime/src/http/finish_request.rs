@@ -227,8 +227,8 @@ impl Progress {
             tracing::warn!(
                 handler = state.handler,
                 "a layer inside of `FinishRequestLayer` has responded while the handler still \
-                 runs, so the middleware below that layer was cancelled: move the timeout outside \
-                 of `FinishRequestLayer`"
+                 runs, so the middleware below that layer was cancelled. If that layer is a \
+                 timeout, move it outside of `FinishRequestLayer`"
             );
         }
     }

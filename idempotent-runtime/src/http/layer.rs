@@ -67,7 +67,7 @@ use crate::{
 ///   [the order of layers](crate::guide::layers).
 /// - By default a 2xx is stored. A 408 or 504 is an unknown outcome, because the handler may have
 ///   been cancelled. Any other response frees the key. A [`Verdict`] changes this.
-/// - Keep a batch route out of the layer if it sends further requests through the router.
+/// - Keep a batch route out of the layer if it copies its extensions to other requests.
 /// - **The router must be one of Axum 0.8.** The layer also compiles with 0.7, but does not see the
 ///   whole path there. Inside `nest`, it can then replay the response of another route.
 /// - gRPC is not supported. A gRPC request with a key is rejected.
@@ -269,8 +269,7 @@ impl IdempotencyLayer {
         };
         let run: HandlerFuture<_> =
             HandlerFuture::new(&options, request, |mut request: Request, _| {
-                let mark = BelowLayer::new(request.headers(), request.extensions());
-                request.extensions_mut().insert(mark);
+                request.extensions_mut().insert(BelowLayer);
                 HandlerCall {
                     values: FromArguments::default(),
                     transaction: None,

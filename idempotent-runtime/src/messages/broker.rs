@@ -83,18 +83,23 @@ pub(super) fn check_inbox_name<DB: SqlDatabase>(
     Err(Error::new(ErrorKind::Configuration, message))
 }
 
+/// Nobody may wait for the result of a spawned consumer, so its error is also logged.
+pub(super) fn log_start_error(error: &Error) {
+    tracing::error!("{error:#}");
+}
+
 /// Warns of each handler whose event type matches none of the `patterns` of the bindings. This is
-/// no error, because a routing key may differ from the type.
+/// no error, because a routing key may differ from the type. `many` is the broker's wildcard for
+/// several words.
 pub(super) fn warn_of_unbound_handlers<DB: SqlDatabase>(
     consumer: &Consumer<DB>,
     patterns: &[&str],
+    many: &str,
 ) {
     for event_type in consumer.event_types() {
         let words: Vec<_> = event_type.split('.').collect();
-        let is_bound = |pattern: &&str| {
-            // Only a topic exchange reads the key. For the others, it is usually left empty.
-            pattern.is_empty() || matches(&pattern.split('.').collect::<Vec<_>>(), &words)
-        };
+        let is_bound =
+            |pattern: &&str| matches(&pattern.split('.').collect::<Vec<_>>(), &words, many);
         if !patterns.iter().any(is_bound) {
             tracing::warn!(
                 consumer = consumer.inbox.consumer,
@@ -108,13 +113,13 @@ pub(super) fn warn_of_unbound_handlers<DB: SqlDatabase>(
 
 /// `*` stands for one word. The `#` of RabbitMQ stands for any number of words, and the `>` of NATS
 /// for at least one.
-fn matches(pattern: &[&str], words: &[&str]) -> bool {
-    match (pattern, words) {
-        ([], []) | ([">"], [_, ..]) => true,
-        (["#", rest @ ..], _) if matches(rest, words) => true,
-        (["#", ..], [_, others @ ..]) => matches(pattern, others),
-        ([first, rest @ ..], [word, others @ ..]) => {
-            (*first == "*" || first == word) && matches(rest, others)
+fn matches(pattern: &[&str], words: &[&str], many: &str) -> bool {
+    match (many, pattern, words) {
+        (_, [], []) | (">", [">"], [_, ..]) => true,
+        ("#", ["#", rest @ ..], _) if matches(rest, words, many) => true,
+        ("#", ["#", ..], [_, others @ ..]) => matches(pattern, others, many),
+        (_, [first, rest @ ..], [word, others @ ..]) => {
+            (*first == "*" || first == word) && matches(rest, others, many)
         }
         _ => false,
     }
@@ -151,8 +156,7 @@ impl Attempts {
             let message = format!("{subscriber} cannot start");
             let error = Error::new(ErrorKind::Configuration, message)
                 .with_source(failure.clone().into_error());
-            // Also logged, because nobody may wait for the result of a spawned consumer.
-            tracing::error!("{error:#}");
+            log_start_error(&error);
             return Err(error);
         }
         if self.has_started && duration > MAX_BACKOFF {
@@ -271,7 +275,10 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
         let failure = &failed.failure;
         let Some(backoff) = failed.backoff else {
             metrics::inbox("inbox.dead_lettered");
-            tracing::error!("the {message} is now a dead letter: {failure}");
+            tracing::error!(
+                consumer = self.consumer.inbox.consumer,
+                "the {message} is now a dead letter: {failure}"
+            );
             return;
         };
         self.report_retry(message, failure, backoff);
@@ -281,7 +288,10 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
         // A message without a handler is redelivered until a replica has one, so only
         // the first time is logged.
         if self.consumer.handles(&message.event_type) || message.unhandled_for == backoff {
-            tracing::warn!("the {message} is delivered again in {backoff:.1?}: {failure}");
+            tracing::warn!(
+                consumer = self.consumer.inbox.consumer,
+                "the {message} is delivered again in {backoff:.1?}: {failure}"
+            );
         }
     }
 

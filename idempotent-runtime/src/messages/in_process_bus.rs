@@ -38,8 +38,9 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
-/// use idempotent_runtime::messages::{Consumer, Delivery, Event, InProcessBus, Inbox, Outbox, Relay};
-/// use idempotent_runtime::messages::MessageBusSettings;
+/// use idempotent_runtime::messages::{
+///     Consumer, Delivery, Event, InProcessBus, Inbox, MessageBusSettings, Outbox, Relay,
+/// };
 /// use serde::{Deserialize, Serialize};
 /// # use sqlx::sqlite::SqlitePoolOptions;
 ///

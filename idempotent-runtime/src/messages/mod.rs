@@ -34,7 +34,8 @@
 //! because several messages share it. With NATS, set the header `Nats-Msg-Id`.
 //!
 //! Each event needs its own id, so an order number is no id if the order has several events. If the
-//! inbox knows an id with another type of event, the message becomes a dead letter.
+//! inbox knows an id with another type of event, the message becomes a dead letter. But NATS itself
+//! drops a message that repeats a recent `Nats-Msg-Id`, whatever its type.
 
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
@@ -79,7 +80,7 @@ pub use self::{
     inbox::{Inbox, InboxTransaction, NoopInbox},
     message::{Event, Message},
     outbox::{Outbox, OutboxStatement},
-    outcome::{Failure, FailureError, Outcome},
+    outcome::{Failure, Outcome},
     publisher::Publisher,
     relay::Relay,
 };

@@ -1,7 +1,13 @@
 //! The outbox stores an event in the same transaction as the writes that the event reports.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    any::TypeId,
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use sqlx::{Connection as _, Pool, SqlSafeStr as _, SqlStr};
 use tokio::{runtime::Handle, sync::Notify};
@@ -99,6 +105,8 @@ pub struct Outbox<DB: SqlDatabase> {
     pub(super) namespace: Namespace,
     /// Wakes the [`Relay`](super::Relay) in this process when a message is stored.
     pub(super) stored: Arc<Notify>,
+    /// The type of the publisher, while this process has a relay.
+    pub(super) publisher_type: Arc<Mutex<Weak<TypeId>>>,
     pub(super) max_retry_age: Duration,
     handlers_change_role: bool,
 }
@@ -138,6 +146,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
             database: Arc::new(database),
             namespace,
             stored: Arc::default(),
+            publisher_type: Arc::default(),
             max_retry_age: Duration::from_hours(6 * 24),
             handlers_change_role: false,
         })
@@ -304,6 +313,7 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             database: Arc::clone(&self.database),
             namespace: self.namespace.clone(),
             stored: Arc::clone(&self.stored),
+            publisher_type: Arc::clone(&self.publisher_type),
             max_retry_age: self.max_retry_age,
             handlers_change_role: self.handlers_change_role,
         }

@@ -118,7 +118,7 @@ impl Failure {
     /// `Box<dyn Error>` or an `anyhow::Error`. `Failure` itself does not implement [`Error`],
     /// because then `?` could not convert every error of a handler.
     #[must_use]
-    pub fn into_error(self) -> FailureError {
+    pub fn into_error(self) -> impl Error + Send + Sync + 'static {
         FailureError(self)
     }
 
@@ -158,19 +158,9 @@ impl PartialEq for Failure {
 
 impl Eq for Failure {}
 
-/// A [`Failure`] that implements [`Error`]. Returned by [`Failure::into_error`].
-///
-/// If a handler passes this error on with `?`, it becomes the same failure again.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FailureError(Failure);
-
-impl FailureError {
-    /// Returns the failure, which says whether a retry can help.
-    #[must_use]
-    pub fn failure(&self) -> &Failure {
-        &self.0
-    }
-}
+/// A [`Failure`] that implements [`Error`].
+#[derive(Debug)]
+struct FailureError(Failure);
 
 impl fmt::Display for FailureError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

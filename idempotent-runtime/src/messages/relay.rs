@@ -1,6 +1,6 @@
 //! The relay reads the messages that the outbox has stored, and publishes them to the broker.
 
-use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
+use std::{any::TypeId, convert::Infallible, fmt, mem, sync::Arc, time::Duration};
 
 use tokio::{select, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -41,10 +41,10 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Publishes the messages of an [`Outbox`].
 ///
-/// Run one relay in each replica of the service. The relays share the work. A relay can die after
-/// the broker has stored a message, and before the message is deleted from the outbox. Then another
-/// relay publishes the message again with the same id, and the [inbox](super::Inbox) of the
-/// consumer skips it.
+/// Run one relay in each replica of the service. Each event goes to only one of them, so all need
+/// the same publisher. A relay can die after the broker has stored a message, and before the
+/// message is deleted from the outbox. Then another relay publishes the message again with the same
+/// id, and the [inbox](super::Inbox) of the consumer skips it.
 ///
 /// ```no_run
 /// use idempotent_runtime::{
@@ -91,12 +91,25 @@ pub struct Relay<DB: SqlDatabase> {
     publisher: Arc<dyn Publisher>,
     settings: RelaySettings,
     dead_retention: Duration,
+    _publisher_type: Arc<TypeId>,
 }
 
 impl<DB: SqlDatabase> Relay<DB> {
     /// Creates a relay. It publishes nothing until you call [`run`](Self::run).
     #[must_use]
-    pub fn new(outbox: &Outbox<DB>, publisher: impl Publisher) -> Self {
+    pub fn new<P: Publisher>(outbox: &Outbox<DB>, publisher: P) -> Self {
+        let publisher_type = Arc::new(TypeId::of::<P>());
+        let other = mem::replace(
+            &mut *outbox.publisher_type.lock(),
+            Arc::downgrade(&publisher_type),
+        );
+        if other.upgrade().is_some_and(|other| other != publisher_type) {
+            tracing::warn!(
+                "an outbox has two relays with different publishers, so each event reaches only \
+                 one of them: keep one relay, and let all consumers receive their events from its \
+                 broker"
+            );
+        }
         Self {
             outbox: outbox.clone(),
             publisher: Arc::new(publisher),
@@ -106,6 +119,7 @@ impl<DB: SqlDatabase> Relay<DB> {
                 poll_interval: Duration::from_secs(1),
             },
             dead_retention: Duration::MAX,
+            _publisher_type: publisher_type,
         }
     }
 

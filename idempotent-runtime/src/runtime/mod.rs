@@ -176,10 +176,10 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// See [`OnceError`](crate::once::OnceError).
-    pub fn once<F, Fut>(&self, key: &str, retention: Duration, work: F) -> RunOnce<F>
+    pub fn once<T, E, F, Fut>(&self, key: &str, retention: Duration, work: F) -> RunOnce<F>
     where
-        F: FnOnce() -> Fut,
-        Fut: Future,
+        F: FnOnce() -> Fut + Send + 'static,
+        Fut: Future<Output = Result<T, E>> + Send + 'static,
     {
         RunOnce::new(&self.inner.engine, key, retention, work)
     }

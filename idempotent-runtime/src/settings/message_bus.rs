@@ -55,6 +55,9 @@ settings! {
         /// The prefix of all queue names, such as `accounting.` for the queues of one team: up to
         /// 100 letters, digits, `-`, `_` and `.`.
         ///
+        /// The inbox gets no prefix. So two teams that share its table need different consumer
+        /// names.
+        ///
         /// **The prefix does not separate environments.** Exchanges and subjects keep their names,
         /// so production would handle the events of staging. Give each environment its own virtual
         /// host in RabbitMQ, or its own account in NATS.

@@ -64,8 +64,9 @@ pub struct Encryption {
 impl Encryption {
     /// Encrypts and decrypts with `key`, and rejects records and journals in plaintext.
     ///
-    /// **Each namespace needs its own key.** If two services, or staging and production, shared a
-    /// key, each would accept an entry that somebody has copied from the other.
+    /// **Each namespace and each environment needs its own key.** If two services, or staging and
+    /// production, shared a key, each would accept an entry that somebody has copied from the
+    /// other.
     ///
     /// If your store already has entries, begin with [`write_plaintext`](Self::write_plaintext).
     pub fn new(key: EncryptionKey) -> Self {

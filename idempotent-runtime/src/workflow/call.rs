@@ -107,9 +107,9 @@ pub struct Call<'a, T, E, const HAS_NO_EFFECT_IF: bool = false, const MAY_SKIP: 
 /// A call did not run, because of [`skip_after`](Call::skip_after) or
 /// [`skip_if_cancelled`](Call::skip_if_cancelled). The workflow must not go on as if it had.
 ///
-/// This is no [`Error`](std::error::Error), so `?` cannot return it from a workflow. Each attempt
-/// would get the same skip, and the workflow would never end. Undo the earlier steps, and return
-/// `Ok`:
+/// This type does not implement [`Error`](std::error::Error), so `?` cannot return it from a
+/// workflow. Each attempt would get the same skip, and the workflow would never end. Undo the
+/// earlier steps, and return `Ok`:
 ///
 /// ```
 /// # use std::{io, time::Duration};
@@ -196,6 +196,9 @@ impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, fa
     /// [wait](Steps::wait) whose check has returned `None` at least once, `limit` counts from the
     /// end of that wait.
     ///
+    /// After [`start`](crate::IdempotencyRuntime::start), the time until the first attempt does not
+    /// count.
+    ///
     /// **This is not a timeout, and a refund must not have it.** It never applies while a try is in
     /// doubt, because only the provider can end the doubt. It applies again after a try that had
     /// [no effect](Self::no_effect_if). The store's clock measures the time.
@@ -236,6 +239,10 @@ impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, 
         if !may_send(&mut step, was_in_doubt, self.skip_after)? {
             step.step.state = StepState::Skipped;
             step.write().await?;
+            tracing::info!(
+                step = step.step.name,
+                "a call is skipped, because its workflow is cancelled or `skip_after` has passed"
+            );
             return Ok(step);
         }
 

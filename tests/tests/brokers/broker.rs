@@ -32,6 +32,8 @@ pub(crate) trait Broker: Sized {
     const SUBSCRIBE: &[u8];
     /// A part of the reason why a message that no queue receives is not published.
     const UNROUTABLE: &str;
+    /// The wildcard of the other broker, which matches nothing here.
+    const FOREIGN_WILDCARD: &str;
     /// True if the client library can send the rest of a batch on a new connection.
     const RESUMES_BATCH: bool = false;
 

@@ -16,6 +16,7 @@ use crate::{
 
 on_each_broker! {
     a_producer_cannot_forge_the_event_type_with_headers
+    an_id_header_that_another_producer_has_copied_hides_no_message
     one_id_on_two_types_of_event_is_a_dead_letter
     each_consumer_group_handles_a_message_once
     a_message_that_always_fails_does_not_delay_others
@@ -283,6 +284,18 @@ async fn a_producer_cannot_forge_the_event_type_with_headers<B: Broker>() {
     .await;
     running.end().await;
     assert_eq!(payments.items().await, ["tea"]);
+}
+
+async fn an_id_header_that_another_producer_has_copied_hides_no_message<B: Broker>() {
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    for id in ["one", "two"] {
+        let message = Message::new(id, PAID, paid(id)).header("x-idempotent-id", "earlier");
+        broker.send(&message).await;
+    }
+    payments.until_handled(2).await;
+    running.end().await;
 }
 
 #[derive(Deserialize)]

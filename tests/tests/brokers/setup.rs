@@ -20,8 +20,10 @@ on_each_broker! {
 async fn a_queue_rejects_an_inbox_with_another_name<B: Broker>() {
     let source = |name| B::Source::new(B::UNREACHABLE, name).unwrap();
     let advice = r#"inbox_name("billing")"#;
+    let (log, _guard) = Log::begin();
     assert_rejected(source("mail"), &["`mail`", advice, "repeats events"]).await;
     assert_rejected(source("billing").inbox_name("mail"), &[advice]).await;
+    assert_eq!(log.with("ERROR the queue").len(), 2);
 }
 
 async fn a_prefix_or_a_named_inbox_is_accepted<B: Broker>() {
@@ -44,6 +46,7 @@ async fn a_handler_without_a_binding_is_logged<B: Broker>() {
         (source().bind("shop", "refunded").bind("bank", "paid"), 0),
         (source().bind("shop", "refunded"), 1),
         (source().bind("shop", "paid.*"), 1),
+        (source().bind("shop", B::FOREIGN_WILDCARD), 1),
     ] {
         let consumer = payments.consumer("billing", settings(1)).await;
         let (log, _guard) = Log::begin();

@@ -1,9 +1,9 @@
 //! Encryption lies outside of a store that wraps another one.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::ready, sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    MemoryStore, async_trait,
+    Caller, IdempotencyRuntime, MemoryStore, async_trait,
     store::{Encryption, Entry, Put, Result, StorageKey, Store, Token},
 };
 use idempotent_tests::postgres::PostgresDatabase;
@@ -76,14 +76,19 @@ async fn a_wrapper_sees_only_ciphertext_which_a_replica_without_it_can_read() {
 #[tokio::test]
 async fn a_wrapper_can_be_added_with_or_without_inner() {
     let store: AnyStore = Arc::new(MemoryStore::with_namespace("orders").unwrap());
-    Replica::encrypting(&store).complete("/plain", "tea").await;
+    let once = async |store: AnyStore, result: u8| {
+        let builder = IdempotencyRuntime::builder(Caller::shared()).store(store);
+        let runtime = builder.encryption(Encryption::new(old_key())).build();
+        let work = move || ready(Ok::<_, ()>(result));
+        runtime.unwrap().once("job", Duration::MAX, work).await
+    };
+    assert_eq!(once(Arc::clone(&store), 1).await, Ok(1));
     for has_inner in [false, true] {
         let wrapper: AnyStore = Arc::new(RecordingStore {
             inner: Arc::clone(&store),
             has_inner,
             seen: Arc::default(),
         });
-        let retry = Replica::encrypting(&wrapper).send("/plain", "tea").await;
-        retry.assert_replayed(201);
+        assert_eq!(once(wrapper, 2).await, Ok(1));
     }
 }

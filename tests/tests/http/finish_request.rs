@@ -352,7 +352,7 @@ async fn a_timeout_inside_of_the_layer_is_logged_unless_a_second_layer_is_below_
         let (app, _) = in_memory(routes.layer(timeout).layer(FinishRequestLayer::new()));
         let (log, _guard) = Log::begin();
         send(&app, keyed("/", "k", "")).await.assert_fresh(408);
-        assert_eq!(log.with("move the timeout outside").len(), warnings);
+        assert_eq!(log.with("is a timeout, move it").len(), warnings);
     }
 }
 

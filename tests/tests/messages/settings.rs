@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::messages::{Consumer, Inbox, MessageBusSettings, Relay};
+use idempotent_runtime::messages::{Consumer, InProcessBus, Inbox, MessageBusSettings, Relay};
 use idempotent_tests::log::Log;
 use sqlx::Sqlite;
 
@@ -93,6 +93,18 @@ async fn a_relay_setting_out_of_bounds_is_an_error() {
     ] {
         assert!(result.is_err_and(|error| error.to_string().contains(name)));
     }
+}
+
+#[tokio::test]
+async fn two_relays_with_different_publishers_are_logged() {
+    let service = MessageService::sqlite().await;
+    let (log, _guard) = Log::begin();
+    drop(Relay::new(&service.outbox, InProcessBus::new()));
+    let _same = [(); 2].map(|()| Relay::new(&service.outbox, Broker::new()));
+    assert_eq!(log.with("WARN"), [""; 0]);
+
+    let _other = Relay::new(&service.outbox, InProcessBus::new());
+    assert_eq!(log.with("two relays with different publishers").len(), 1);
 }
 
 #[tokio::test]

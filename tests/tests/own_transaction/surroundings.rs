@@ -63,7 +63,7 @@ async fn an_error_without_a_status_frees_the_key_unless_a_record_is_committed() 
 async fn each_request_of_a_batch_gets_its_own_response() {
     async fn batch(
         State(router): State<Router>,
-        _context: IdempotencyContext,
+        context: IdempotencyContext,
         extensions: Extensions,
     ) -> Json<Vec<String>> {
         let replies = ["a", "b", "c", "d"].map(async |key| {
@@ -71,22 +71,19 @@ async fn each_request_of_a_batch_gets_its_own_response() {
             *request.extensions_mut() = extensions.clone();
             send(&router, request).await.text()
         });
-        Json(join_all(replies).await)
+        let replies = join_all(replies).await;
+        assert_eq!(context.key(), None);
+        Json(replies)
     }
-    for is_below_layer in [false, true] {
-        let shop = Shop::new().await;
-        let mut app = Router::new()
-            .route("/batch", post(batch))
-            .with_state(shop.good_replica().await.app);
-        if is_below_layer {
-            app = app.layer(IdempotencyLayer::new(shop.runtime().await));
-        }
-        let reply = send(&app, keyed("/batch", "k", "")).await;
+    let shop = Shop::new().await;
+    let app = Router::new()
+        .route("/batch", post(batch))
+        .with_state(shop.good_replica().await.app);
+    let reply = send(&app, keyed("/batch", "k", "")).await;
 
-        let ids = sqlx::query_scalar("SELECT id::text FROM orders ORDER BY item");
-        let ids: Vec<String> = ids.fetch_all(&shop.pool).await.unwrap();
-        assert_eq!(reply.text(), serde_json::to_string(&ids).unwrap());
-    }
+    let ids = sqlx::query_scalar("SELECT id::text FROM orders ORDER BY item");
+    let ids: Vec<String> = ids.fetch_all(&shop.pool).await.unwrap();
+    assert_eq!(reply.text(), serde_json::to_string(&ids).unwrap());
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ use crate::{
     messages::{
         broker::{
             Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order,
-            check_inbox_name, warn_of_unbound_handlers,
+            check_inbox_name, log_start_error, warn_of_unbound_handlers,
         },
         consumer::Consumer,
         outcome::{Failure, Outcome},
@@ -244,38 +244,7 @@ impl Nats {
         consumer: Consumer<DB>,
         shutdown: impl Future,
     ) -> Result<(), Error> {
-        consumer.check()?;
-        let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
-        in_bounds("Nats::ack_wait", self.ack_wait, bounds)?;
-        let name = self.name.clone();
-        self.name.insert_str(0, &consumer.settings.endpoint_prefix);
-        check_name("consumer name", &self.name)?;
-        if self.bindings.is_empty() {
-            self = consumer
-                .event_types()
-                .fold(self, |nats, event| nats.bind(EVENTS, event));
-        }
-        if self.order == Order::Strict && self.bindings.len() > 1 {
-            let reason = format!(
-                "the consumer `{}` has several bindings, but `in_order` needs one binding: call \
-                 `bind` once, with a pattern for all its event types",
-                self.name
-            );
-            return Err(Error::new(ErrorKind::Configuration, reason));
-        }
-        let mut subscriptions = vec![Subscription::retries(&self.name)];
-        for Binding { prefix, pattern } in &self.bindings {
-            subscriptions.push(Subscription::events(
-                &self.name,
-                prefix,
-                pattern,
-                consumer.inbox.retention,
-                self.order,
-            )?);
-        }
-        check_inbox_name("Nats", &name, self.inbox_name.as_deref(), &consumer)?;
-        let patterns = self.bindings.iter().map(|binding| &*binding.pattern);
-        warn_of_unbound_handlers(&consumer, &patterns.collect::<Vec<_>>());
+        let subscriptions = self.prepare(&consumer).inspect_err(log_start_error)?;
         let consumer_loop = Arc::new(ConsumerLoop {
             handlers: Semaphore::new(consumer.settings.prefetch.into()),
             dispatcher: Dispatcher::new(consumer, self.order),
@@ -296,6 +265,48 @@ impl Nats {
         dispatcher.stop.cancel();
         dispatcher.drain(&nats.name, nats.drain).await;
         ended
+    }
+
+    /// Adds the prefix and the default bindings, and checks the set-up.
+    fn prepare<DB: SqlDatabase>(
+        &mut self,
+        consumer: &Consumer<DB>,
+    ) -> Result<Vec<Subscription>, Error> {
+        consumer.check()?;
+        let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
+        in_bounds("Nats::ack_wait", self.ack_wait, bounds)?;
+        let name = self.name.clone();
+        self.name.insert_str(0, &consumer.settings.endpoint_prefix);
+        check_name("consumer name", &self.name)?;
+        if self.bindings.is_empty() {
+            let events = consumer.event_types();
+            self.bindings.extend(events.map(|event| Binding {
+                prefix: EVENTS.to_owned(),
+                pattern: event.to_owned(),
+            }));
+        }
+        if self.order == Order::Strict && self.bindings.len() > 1 {
+            let reason = format!(
+                "the consumer `{}` has several bindings, but `in_order` needs one binding: call \
+                 `bind` once, with a pattern for all its event types",
+                self.name
+            );
+            return Err(Error::new(ErrorKind::Configuration, reason));
+        }
+        let mut subscriptions = vec![Subscription::retries(&self.name)];
+        for Binding { prefix, pattern } in &self.bindings {
+            subscriptions.push(Subscription::events(
+                &self.name,
+                prefix,
+                pattern,
+                consumer.inbox.retention,
+                self.order,
+            )?);
+        }
+        check_inbox_name("Nats", &name, self.inbox_name.as_deref(), consumer)?;
+        let patterns = self.bindings.iter().map(|binding| &*binding.pattern);
+        warn_of_unbound_handlers(consumer, &patterns.collect::<Vec<_>>(), ">");
+        Ok(subscriptions)
     }
 }
 

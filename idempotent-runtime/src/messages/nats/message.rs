@@ -74,11 +74,22 @@ impl Publishing {
 /// The id by which a stream drops duplicates. It includes the type, so that one id on two types of
 /// event reaches the inbox, which reports the mistake.
 fn duplicate_id(message: &Message) -> String {
-    // An event type has no whitespace.
-    const_hex::encode(Sha256::digest(format!(
-        "{} {}",
-        message.event_type, message.id
-    )))
+    digest(&message.id) + &digest(&message.event_type)
+}
+
+/// 128 bits, as hexadecimal digits.
+fn digest(text: &str) -> String {
+    const_hex::encode(Sha256::digest(text).split_at(16).0)
+}
+
+/// Prefers our own header, if it belongs to this message. Another producer may have copied it from
+/// an earlier message, together with the headers of a trace.
+fn id_of(headers: &HeaderMap) -> Option<&str> {
+    let nats_id = headers.get(NATS_MESSAGE_ID).map(HeaderValue::as_str);
+    let own_id = headers.get(ID).map(HeaderValue::as_str);
+    own_id
+        .filter(|id| nats_id.is_none_or(|nats_id| nats_id.starts_with(&digest(id))))
+        .or(nats_id)
 }
 
 /// A message that a stream has delivered.
@@ -120,11 +131,8 @@ impl Received {
         message.headers.sort_by(|a, b| a.0.cmp(&b.0));
         restore_counts(&mut message, header);
 
-        let headers = delivery.headers.as_ref();
-        let id =
-            headers.and_then(|headers| headers.get(ID).or_else(|| headers.get(NATS_MESSAGE_ID)));
         let raw = RawMessage {
-            id: id.map(HeaderValue::as_str),
+            id: delivery.headers.as_ref().and_then(id_of),
             subject: &first_subject,
             headers: &message.headers,
             body: &message.body,

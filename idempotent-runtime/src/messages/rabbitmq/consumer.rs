@@ -34,7 +34,7 @@ use crate::{
     messages::{
         broker::{
             Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order,
-            SUSPECT_DELIVERIES, check_inbox_name, warn_of_unbound_handlers,
+            SUSPECT_DELIVERIES, check_inbox_name, log_start_error, warn_of_unbound_handlers,
         },
         consumer::Consumer,
         message::MAX_NAME_LENGTH,
@@ -87,6 +87,8 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 /// `x-idempotent-routing-key`). When you have fixed the cause, move the message back to `billing`
 /// without changes. Then it gets as many retries as a new message. A crash can leave two dead
 /// letters of one message. You can move both back, because the inbox skips the duplicate.
+/// If the reason says that the inbox knows the id from another type, publish the event with a new
+/// id.
 ///
 /// # What happens to a message
 ///
@@ -160,6 +162,9 @@ impl RabbitMq {
     /// you have renamed the queue, or if the same consumer also reads a second broker. Default:
     /// [`run`](Self::run) requires both names to be equal, because two different consumers must not
     /// share an inbox.
+    ///
+    /// Before you rename a queue, let it run empty, with its retries and its dead letters. The
+    /// consumer does not read the old queues.
     #[must_use]
     pub fn inbox_name(mut self, name: impl Into<String>) -> Self {
         self.inbox_name = Some(name.into());
@@ -172,7 +177,8 @@ impl RabbitMq {
     ///
     /// Without a call of `bind`, the queue receives all events that the consumer has a handler for,
     /// from the exchange `events`. The first call removes all these default bindings, so
-    /// [`run`](Self::run) warns if the type of a handler matches no routing key.
+    /// [`run`](Self::run) warns if the type of a handler matches no routing key. If the exchange
+    /// ignores keys, pass `#`.
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
         self.bindings.push(Binding {
@@ -245,6 +251,23 @@ impl RabbitMq {
         consumer: Consumer<DB>,
         shutdown: impl Future,
     ) -> Result<(), Error> {
+        self.prepare(&consumer).inspect_err(log_start_error)?;
+        let consumer_loop = Arc::new(ConsumerLoop {
+            publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
+            dispatcher: Dispatcher::new(consumer, self.order),
+            rabbit: self,
+            stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
+        });
+        let stopping = async {
+            shutdown.await;
+            consumer_loop.dispatcher.stop.cancel();
+            Ok(())
+        };
+        tokio::try_join!(consumer_loop.run(), stopping).map(drop)
+    }
+
+    /// Adds the prefix and the default bindings, and checks the set-up.
+    fn prepare<DB: SqlDatabase>(&mut self, consumer: &Consumer<DB>) -> Result<(), Error> {
         consumer.check()?;
         let name = self.queue.clone();
         self.queue.insert_str(0, &consumer.settings.endpoint_prefix);
@@ -263,21 +286,10 @@ impl RabbitMq {
                 message that crashes the process: remove `classic`";
             return Err(Error::new(error::ErrorKind::Configuration, reason));
         }
-        check_inbox_name("RabbitMq", &name, self.inbox_name.as_deref(), &consumer)?;
+        check_inbox_name("RabbitMq", &name, self.inbox_name.as_deref(), consumer)?;
         let keys = self.bindings.iter().map(|binding| &*binding.routing_key);
-        warn_of_unbound_handlers(&consumer, &keys.collect::<Vec<_>>());
-        let consumer_loop = Arc::new(ConsumerLoop {
-            publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
-            dispatcher: Dispatcher::new(consumer, self.order),
-            rabbit: self,
-            stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
-        });
-        let stopping = async {
-            shutdown.await;
-            consumer_loop.dispatcher.stop.cancel();
-            Ok(())
-        };
-        tokio::try_join!(consumer_loop.run(), stopping).map(drop)
+        warn_of_unbound_handlers(consumer, &keys.collect::<Vec<_>>(), "#");
+        Ok(())
     }
 
     fn check_names(&self) -> Result<(), Error> {

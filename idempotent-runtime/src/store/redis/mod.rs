@@ -217,9 +217,10 @@ impl RedisStore {
     /// waiting requests over this connection, so they poll the store at least every 250 ms.
     ///
     /// This also works through a proxy without RESP3, such as twemproxy. **The proxy must choose
-    /// the shard by the hash tag of a key**, as twemproxy does with `hash_tag: "{}"`. Otherwise the
-    /// worker misses journals, and the health check does not notice. twemproxy also rejects the
-    /// command with which a `ConnectionManager` names its library, so call
+    /// the shard by the hash tag of a key, and must never move a key to another shard.** Otherwise
+    /// retries run again and the worker misses journals, while the health check passes. For
+    /// twemproxy, set `hash_tag: "{}"` and `auto_eject_hosts: false` before the first request. It
+    /// also rejects the command with which a `ConnectionManager` names its library, so call
     /// `RedisConnectionInfo::set_skip_set_lib_name`.
     ///
     /// The store cannot open a second connection to find out why this one is silent. So requests

@@ -80,7 +80,8 @@ async fn each_retention_policy_works() {
 #[tokio::test]
 async fn a_second_consumer_of_a_work_queue_is_rejected() {
     let mut broker = with_durable(json!({"retention": "workqueue"}), json!({})).await;
-    assert_rejected(broker.source("shipping"), &["10100", "`limits`"]).await;
+    let second = broker.source("shipping").inbox_name("billing");
+    assert_rejected(second, &["10100", "`limits`"]).await;
 }
 
 #[tokio::test]

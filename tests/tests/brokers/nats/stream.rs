@@ -54,6 +54,7 @@ impl Broker for TestStream {
     const UNREACHABLE: &str = "nats://127.0.0.1:1";
     const SUBSCRIBE: &[u8] = b"MSG.NEXT.shop";
     const UNROUTABLE: &str = "has no stream";
+    const FOREIGN_WILDCARD: &str = "#";
     const RESUMES_BATCH: bool = true;
 
     async fn new() -> Self {

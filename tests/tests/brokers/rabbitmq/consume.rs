@@ -129,7 +129,7 @@ async fn existing_queues_are_used_as_they_are() {
         (exchange.source("classic").classic(), "two"),
     ] {
         let consumer = payments.consumer(id, settings(10)).await;
-        let running = Running::start(rabbit, consumer);
+        let running = Running::start(rabbit.inbox_name(id), consumer);
         exchange
             .publish(id, &format!(r#"{{"item": "{id}", "fails": 2}}"#))
             .await;

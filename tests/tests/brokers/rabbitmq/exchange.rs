@@ -118,6 +118,7 @@ impl Broker for TestExchange {
     /// The class and the method of `basic.consume`.
     const SUBSCRIBE: &[u8] = &[0, 60, 0, 20];
     const UNROUTABLE: &str = "has no queue";
+    const FOREIGN_WILDCARD: &str = ">";
 
     async fn new() -> Self {
         let server = spawn_blocking(RabbitServer::shared).await.unwrap();
