@@ -9,10 +9,10 @@ use std::time::Duration;
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use config::{Config, File, FileFormat};
 use idempotent_runtime::{
-    Caller, Error, ErrorKind, IdempotencyRuntime, MemoryStore, OnStoreFailure, Settings,
-    idempotent, protocol::Protocol,
+    Caller, Error, ErrorKind, IdempotencyLayer, IdempotencyRuntime, MemoryStore, OnStoreFailure,
+    Settings, idempotent, protocol::Protocol,
 };
-use idempotent_tests::http::{Runs, keyed, send};
+use idempotent_tests::http::{InMemory, Runs, keyed, send};
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -237,6 +237,16 @@ async fn one_runtime_is_installed_and_others_stand_on_routers() {
         "the router's runtime wins"
     );
     assert_eq!((runs.count(), installed.len(), own.len()), (2, 1, 1));
+
+    let of_layer = InMemory::shared();
+    let router = Router::new()
+        .route("/layer", post(async || ()))
+        .layer(IdempotencyLayer::new(of_layer.runtime));
+    send(&router, keyed("/layer", "k", ""))
+        .await
+        .assert_fresh(200);
+    let records = (installed.len(), of_layer.store.len());
+    assert_eq!(records, (1, 1), "the layer's runtime wins");
 }
 
 #[test]

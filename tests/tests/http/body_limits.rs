@@ -2,6 +2,7 @@
 
 use std::{
     convert::Infallible,
+    future::ready,
     pin::Pin,
     sync::{
         Arc,
@@ -14,11 +15,12 @@ use axum::{
     Json, Router,
     body::{Body, Bytes, to_bytes},
     extract::{DefaultBodyLimit, Multipart, Request, State},
-    http::StatusCode,
+    http::{HeaderMap, StatusCode},
     response::{IntoResponse, Response},
     routing::post,
 };
 use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt as _;
 use idempotent_runtime::{Caller, IdempotencyLayer, Settings, idempotent};
 use idempotent_tests::http::{
     InMemory,
@@ -310,6 +312,19 @@ async fn a_body_that_breaks_off_claims_nothing() {
 }
 
 #[tokio::test]
+async fn the_extractor_rejects_a_body_that_breaks_off_as_it_does_without_a_key() {
+    let (_, app, _) = app(Settings::default());
+    let request = || {
+        let gone = Err::<Bytes, _>(std::io::Error::other("gone"));
+        let body = Body::from_stream(futures_util::stream::iter([gone]));
+        keyed("/json", "k", body)
+    };
+    let mut without_key = request();
+    without_key.headers_mut().remove("idempotency-key");
+    assert_eq!(send(&app, request()).await, send(&app, without_key).await);
+}
+
+#[tokio::test]
 async fn the_limit_of_the_extractor_may_be_higher_than_max_request_bytes() {
     let (_, app, _) = app(Settings::default());
     for known in [true, false] {
@@ -421,4 +436,33 @@ async fn a_body_that_was_cut_off_claims_no_key() {
         assert_eq!(reply.status == 200, is_whole, "{}", reply.status);
     }
     assert_eq!(runs.count(), 1);
+}
+
+#[tokio::test]
+async fn a_body_that_was_cut_off_claims_no_key_if_it_is_large_or_has_trailers() {
+    #[idempotent]
+    async fn bytes(_body: Bytes) {}
+
+    let app = InMemory::shared().on(Router::new().route("/", post(bytes)));
+    let cut_off = |declared| WrongLength {
+        chunks: 1,
+        declared,
+    };
+    let trailers = ready(Some(Ok(HeaderMap::new())));
+    for body in [
+        Body::new(cut_off(3 << 20)),
+        Body::new(cut_off(2000).with_trailers(trailers)),
+    ] {
+        send(&app, keyed("/", "k", body)).await.assert_fresh(400);
+    }
+}
+
+#[tokio::test]
+async fn a_declared_length_above_the_limit_is_rejected_before_the_body_arrives() {
+    let (_, app, _) = app(Settings::default().max_request_bytes(3000));
+    let body = Body::new(WrongLength {
+        chunks: 0,
+        declared: 3001,
+    });
+    send(&app, keyed("/raw", "k", body)).await.assert_fresh(413);
 }

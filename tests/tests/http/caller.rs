@@ -436,6 +436,22 @@ async fn the_host_can_separate_tenants_over_http_2_too() {
 }
 
 #[tokio::test]
+async fn the_host_is_the_same_in_the_header_in_the_uri_and_in_both() {
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).scope_headers(["host"]);
+    let app = router(&Runs::default()).layer(Extension(runtime.build().unwrap()));
+    send(&app, keyed("https://a.example/orders", "k", ""))
+        .await
+        .assert_fresh(200);
+    for uri in ["/orders", "https://a.example/orders"] {
+        let mut retry = keyed(uri, "k", "");
+        retry
+            .headers_mut()
+            .insert("host", "a.example".parse().unwrap());
+        send(&app, retry).await.assert_replayed(200);
+    }
+}
+
+#[tokio::test]
 async fn the_address_can_come_from_mock_connect_info() {
     let runs = Runs::default();
     let peer: SocketAddr = "192.0.2.1:4000".parse().unwrap();

@@ -1,6 +1,6 @@
 //! The extractors of a handler see the whole request.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, future::ready, time::Duration};
 
 use axum::{
     Extension, Form, Json, RequestExt, Router,
@@ -12,7 +12,7 @@ use axum::{
 };
 use futures_util::StreamExt as _;
 use http_body::Frame;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use idempotent_runtime::idempotent;
 use idempotent_tests::http::{
     InMemory,
@@ -255,6 +255,11 @@ async fn a_handler_sees_the_trailers_of_a_request() {
     assert_eq!(plain.text(), "1 Some(\"7\")");
     let reply = send(&app, keyed("/trailers", "k", body())).await;
     assert_eq!(reply.text(), "2 Some(\"7\")");
+
+    let trailers = body().collect().await.unwrap().trailers().cloned();
+    let of_known_length = Full::new(Bytes::from("body")).with_trailers(ready(trailers.map(Ok)));
+    let reply = send(&app, keyed("/trailers", "l", Body::new(of_known_length))).await;
+    assert_eq!(reply.text(), "3 Some(\"7\")");
 }
 
 /// Reads a part of the body in another task, which keeps the body and reads no more.

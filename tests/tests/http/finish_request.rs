@@ -364,6 +364,27 @@ async fn middleware_has_no_timeout_while_its_client_waits() {
     send(&app, keyed("/", "k", "")).await.assert_fresh(201);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_30_seconds_begin_after_the_last_handler_of_a_batch() {
+    #[idempotent]
+    async fn work(minutes: String) {
+        sleep(Duration::from_mins(minutes.parse().unwrap())).await;
+    }
+    let batch = async |extensions: Extensions| {
+        let router = Router::new().route("/", post(work));
+        for minutes in ["0", "5"] {
+            let mut request = keyed("/", minutes, minutes);
+            *request.extensions_mut() = extensions.clone();
+            send(&router, request).await.assert_fresh(200);
+        }
+    };
+    let bank = Bank::new(Duration::ZERO);
+    let (app, runtime) = in_memory(bank.app(post(batch)));
+    hang_up(&app, keyed("/", "k", ""), SECOND).await;
+    runtime.drain(HOUR).await.unwrap();
+    assert_eq!(*bank.seen.lock(), [200]);
+}
+
 /// The client disconnects after the handler has ended, while the middleware saves its session.
 async fn assert_drain_waits(bank: &Bank, app: &Router, runtime: &IdempotencyRuntime) {
     bank.gate.close();

@@ -150,6 +150,7 @@ async fn a_missing_member_is_no_id() {
         (r#"{"sender":"a"}"#, Fresh(200)),
         (r#"{"sender":"a","id":1}"#, Fresh(200)),
         (r#"{"sender":"a","id":1}"#, Replayed(200)),
+        (r#"{"sender":"a","id":" "}"#, Fresh(400)),
         (r#"{"id":1}"#, Fresh(500)),
     ] {
         drop(json(&app, "/untyped", r#"{"sender":"a"}"#).await);
@@ -360,4 +361,16 @@ async fn an_event_is_remembered_for_a_week() {
             "{hours_later}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_option_retention_replaces_the_week() {
+    #[idempotent(key = id, subject = "stripe", retention = "2h")]
+    async fn brief(Path(id): Path<u32>) {}
+
+    let app = InMemory::shared().on(Router::new().route("/{id}", on_post(brief)));
+    json(&app, "/7", "").await.assert_fresh(200);
+    json(&app, "/7", "").await.assert_replayed(200);
+    tokio::time::advance(Duration::from_hours(2)).await;
+    json(&app, "/7", "").await.assert_fresh(200);
 }

@@ -1,6 +1,11 @@
 //! `IdempotencyLayer` protects routes without the attribute.
 
-use std::{convert::Infallible, future::pending, time::Duration};
+use std::{
+    convert::Infallible,
+    future::{Ready, pending, ready},
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use axum::{
     Extension, Router,
@@ -12,15 +17,16 @@ use axum::{
     routing::{any, post as on_post},
 };
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyContext, IdempotencyLayer, IdempotencyRuntime, Verdict,
-    idempotent,
+    Caller, ErrorKind, FinishRequestLayer, IdempotencyContext, IdempotencyLayer,
+    IdempotencyRuntime, OnStoreFailure, Verdict, idempotent,
+    testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::{
     http::{InMemory, Outcome::Fresh, Runs, keyed, post, send},
     log::Log,
 };
-use tokio::time::advance;
-use tower::{ServiceBuilder, ServiceExt};
+use tokio::time::{advance, sleep};
+use tower::{Layer as _, Service, ServiceBuilder, ServiceExt};
 use tower_http::{
     compression::CompressionLayer, limit::RequestBodyLimitLayer, timeout::TimeoutLayer,
 };
@@ -100,6 +106,139 @@ fn layer() -> IdempotencyLayer {
 }
 
 #[tokio::test]
+async fn the_runtime_of_the_layer_wins_over_an_outer_extension() {
+    let (own, outer) = (InMemory::shared(), InMemory::shared());
+    let route = on_post(async || ()).layer(IdempotencyLayer::new(own.runtime));
+    let app = outer.on(Router::new().route("/", route));
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+    assert_eq!((own.store.len(), outer.store.len()), (1, 0));
+}
+
+#[tokio::test]
+async fn routes_share_their_keys_if_the_layer_has_a_name() {
+    let app = Router::new()
+        .route("/old", on_post(async || ()))
+        .route("/new", on_post(async || ()))
+        .layer(layer().try_name("orders").unwrap());
+    send(&app, keyed("/old", "k", "")).await.assert_fresh(200);
+    // The path is part of the payload.
+    send(&app, keyed("/new", "k", "")).await.assert_fresh(422);
+}
+
+#[tokio::test]
+async fn each_call_of_try_ignore_adds_its_pointers() {
+    let layer = layer().try_ignore(["/a"]).unwrap();
+    let app = app(layer.try_ignore(["/b~0", "/c~1"]).unwrap());
+    let order = |body| send(&app, keyed("/sales/1", "k", body));
+    order(r#"{"a":1,"b~":1,"c/":1}"#).await.assert_fresh(201);
+    order(r#"{"a":2,"b~":2,"c/":2}"#).await.assert_replayed(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_has_the_retention_of_the_layer() {
+    let app = app(layer().try_retention(Duration::from_hours(2)).unwrap());
+    let order = || send(&app, keyed("/sales/1", "k", ""));
+    order().await.assert_fresh(201);
+    advance(Duration::from_mins(119)).await;
+    order().await.assert_replayed(201);
+    advance(Duration::from_mins(2)).await;
+    order().await.assert_fresh(201);
+}
+
+/// The handler takes 8 seconds, and then tells whether it has lost its lease.
+fn slow_app(layer: IdempotencyLayer) -> (Router, FaultyStore<LeasedStore>) {
+    let handler = async |context: IdempotencyContext| {
+        sleep(Duration::from_secs(8)).await;
+        context.lease_lost().to_string()
+    };
+    let store = FaultyStore::new(LeasedStore::new());
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
+    let app = Router::new().route("/", on_post(handler)).layer(layer);
+    (app.layer(Extension(runtime.build().unwrap())), store)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_duplicate_waits_as_long_as_the_layer_says() {
+    let layer = IdempotencyLayer::default().try_wait(Duration::from_secs(9));
+    let (app, _) = slow_app(layer.unwrap());
+    let order = || send(&app, keyed("/", "k", ""));
+    let (first, duplicate) = tokio::join!(order(), order());
+    first.assert_fresh(200);
+    duplicate.assert_replayed(200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_has_the_lease_of_the_layer() {
+    for (seconds, is_lost) in [(7, "true"), (9, "false")] {
+        let layer = IdempotencyLayer::default().try_lease(Duration::from_secs(seconds));
+        let (app, store) = slow_app(layer.unwrap());
+        store.always(Operation::Renew, Fault::Fail);
+        assert_eq!(send(&app, keyed("/", "k", "")).await.text(), is_lost);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_layer_decides_whether_a_request_fails_open() {
+    let layer = IdempotencyLayer::default;
+    for (layer, status) in [
+        (layer().on_store_failure(OnStoreFailure::Closed), 503),
+        (layer().required(), 503),
+        (
+            layer().required().on_store_failure(OnStoreFailure::Open),
+            200,
+        ),
+    ] {
+        let (app, store) = slow_app(layer);
+        store.down(Fault::Fail);
+        send(&app, keyed("/", "k", "")).await.assert_fresh(status);
+    }
+}
+
+#[tokio::test]
+async fn a_layer_without_a_verdict_uses_that_of_the_runtime() {
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).verdict(|_| Verdict::Store);
+    let app = app(IdempotencyLayer::new(runtime.build().unwrap()));
+    let order = || send(&app, keyed("/sales/1", "k", "fail"));
+    order().await.assert_fresh(400);
+    order().await.assert_replayed(400);
+}
+
+/// Like a service with a concurrency limit, it needs `poll_ready`, and its clones are not ready.
+struct Limited {
+    is_ready: bool,
+}
+
+impl Clone for Limited {
+    fn clone(&self) -> Self {
+        Self { is_ready: false }
+    }
+}
+
+impl Service<Request> for Limited {
+    type Response = ();
+    type Error = Infallible;
+    type Future = Ready<Result<(), Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.is_ready = true;
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Request) -> Self::Future {
+        assert!(self.is_ready, "the service is not ready");
+        ready(Ok(()))
+    }
+}
+
+#[tokio::test]
+async fn both_layers_call_the_service_that_is_ready() {
+    let service = layer().layer(Limited { is_ready: false });
+    let service = FinishRequestLayer::new().layer(service);
+    let response = service.oneshot(keyed("/", "k", "")).await.unwrap();
+    assert_eq!(response.status(), 200);
+}
+
+#[tokio::test]
 async fn an_attribute_or_a_second_layer_below_the_layer_is_a_500_that_is_never_stored() {
     #[idempotent]
     async fn plain() {}
@@ -134,6 +273,7 @@ fn an_option_out_of_bounds_is_an_error() {
         ("lease", layer().try_lease(Duration::ZERO)),
         ("name", layer().try_name(" ")),
         ("ignore", layer().try_ignore([""])),
+        ("ignore", layer().try_ignore(["sentAt"])),
         ("ignore", layer().try_ignore(["/a~b"])),
     ] {
         let error = result.unwrap_err();
@@ -167,8 +307,22 @@ async fn a_timeout_below_the_layer_is_unknown_for_a_week() {
         advance(Duration::from_mins(7 * 24 * 60 - 1)).await;
         let retry = send(&app, keyed("/", "k", "")).await;
         assert_eq!(retry.problem(), "urn:idempotency:outcome-unknown");
+        assert_eq!(retry.headers["x-idempotent-unfinished"], "true");
         advance(Duration::from_mins(2)).await;
         assert_eq!(send(&app, keyed("/", "k", "")).await.status, status);
+    }
+}
+
+/// The attribute sees the response of the handler itself, so nothing has cancelled the handler.
+#[tokio::test]
+async fn a_timeout_is_an_ordinary_error_with_the_attribute() {
+    #[idempotent]
+    async fn proxy() -> StatusCode {
+        StatusCode::GATEWAY_TIMEOUT
+    }
+    let app = InMemory::shared().on(Router::new().route("/", on_post(proxy)));
+    for _ in 0..2 {
+        send(&app, keyed("/", "k", "")).await.assert_fresh(504);
     }
 }
 

@@ -289,6 +289,16 @@ fn the_retention_is_as_long_as_the_protocol_promises() {
     }
 }
 
+#[tokio::test]
+async fn a_handler_may_have_exactly_the_retention_that_the_protocol_promises() {
+    #[idempotent(retention = "24h")]
+    async fn one_day() {}
+
+    let runtime = axum::Extension(api(Protocol::ucp()).runtime);
+    let app = Router::new().route("/", on_post(one_day)).layer(runtime);
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+}
+
 #[test]
 fn a_setting_that_contradicts_the_protocol_is_an_error() {
     let build = |protocol, settings| {

@@ -223,6 +223,33 @@ async fn a_replay_is_compressed_for_the_client_that_gets_it() {
     assert_eq!(runs.count(), 1);
 }
 
+#[tokio::test]
+async fn a_replay_needs_a_client_that_accepts_each_of_its_encodings() {
+    #[idempotent]
+    async fn encoded(encoding: String) -> [(&'static str, String); 1] {
+        [("content-encoding", encoding)]
+    }
+    for (encoding, accepted, status) in [
+        ("identity", &[][..], 200),
+        ("gzip, br", &["gzip"], 409),
+        ("gzip, br", &["gzip", "br"], 200),
+        ("gzip", &["gzip;q=high"], 409),
+    ] {
+        let app = InMemory::shared().on(Router::new().route("/", post(encoded)));
+        send(&app, keyed("/", "k", encoding))
+            .await
+            .assert_fresh(200);
+        let mut retry = keyed("/", "k", encoding);
+        for line in accepted {
+            retry
+                .headers_mut()
+                .append("accept-encoding", line.parse().unwrap());
+        }
+        let reply = send(&app, retry).await;
+        assert_eq!(reply.status, status, "{encoding} for {accepted:?}");
+    }
+}
+
 #[idempotent]
 async fn hop(State(runs): State<Runs>) -> Response {
     Response::builder()

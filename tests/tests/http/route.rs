@@ -215,6 +215,7 @@ async fn a_rewrite_is_not_mistaken_for_nesting() {
         ("/a/b/c", "/b/c", "/c"),
         ("/a", "/a", "/"),
         ("/a?next=/b", "/a?next=/b", "/b"),
+        ("/a", "/a?shop=1", "/a?shop=2"),
         ("/orders", "/shops/1/orders", "/shops/2/orders"),
         ("/shops/my/orders", "/shops/1/orders", "/shops/2/orders"),
         ("/any/orders", "/eu/orders", "/us/orders"),

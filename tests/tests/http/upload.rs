@@ -77,6 +77,32 @@ async fn an_upload_that_stalls_or_trickles_ends_and_its_retry_runs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_timeout_restarts_after_each_kib() {
+    let fast_start = stream::iter([Ok("x".repeat(1024).into())]);
+    let then_a_trickle = fast_start.chain(slow_body(1, 20).into_data_stream());
+    for (case, body, status) in [
+        ("1 KiB in two chunks", slow_body(512, 12), 200),
+        ("a little less", slow_body(511, 12), 408),
+        ("only one KiB", Body::from_stream(then_a_trickle), 408),
+    ] {
+        let reply = send(&app(), keyed("/text", "k", body)).await;
+        assert_eq!(reply.status, status, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_setting_upload_timeout_applies_only_to_requests_with_a_key() {
+    let settings = Settings::default().upload_timeout(Duration::from_secs(5));
+    let routes = Router::new().route("/", post(text));
+    let app = InMemory::with(Caller::shared(), settings).on(routes);
+    send(&app, keyed("/", "k", slow_body(1024, 6)))
+        .await
+        .assert_fresh(408);
+    let without_key = Request::post("/").body(slow_body(1, 7200)).unwrap();
+    send(&app, without_key).await.assert_fresh(200);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_time_of_the_handler_does_not_count() {
     assert_eq!(
         send(&app(), keyed("/slow/1", "k", slow_body(1, 1)))

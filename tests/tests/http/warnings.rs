@@ -158,6 +158,7 @@ async fn a_request_that_needs_no_key_is_not_logged() {
         "accept",
         "idempotency-scope",
         "x-idempotent-replay",
+        "x-idempotent-unfinished",
         too_long,
     ] {
         assert_eq!(warnings(&app, &["/plain"], &[(name, "1")]).await, [""; 0]);

@@ -9,7 +9,7 @@ use axum::{
     routing::{get, post as on_post},
 };
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, Settings, idempotent,
+    BoxError, Caller, IdempotencyRuntime, Settings, Verdict, idempotent,
     operator::KeyState,
     testing::LeasedStore,
     workflow::{CallSafety, Steps, Workflow},
@@ -22,6 +22,7 @@ use idempotent_tests::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tower::ServiceExt as _;
 
 const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(24));
 const GUEST_KEY: &str = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d";
@@ -212,6 +213,21 @@ async fn an_event_that_the_handler_rejects_can_be_delivered_again() {
         shop.runtime.operator().journal_stats().await.unwrap().open,
         0
     );
+}
+
+/// Otherwise it would free the key of a handler that passes this response on.
+#[tokio::test]
+async fn the_verdict_release_does_not_stay_in_a_rejection() {
+    #[idempotent(workflow, shared_scope)]
+    async fn nothing_to_ship() -> Result<Ship, (Verdict, StatusCode)> {
+        Err((Verdict::Release, StatusCode::NO_CONTENT))
+    }
+    let app = Router::new()
+        .route("/", on_post(nothing_to_ship))
+        .layer(Extension(Shop::without_worker().runtime));
+    let response = app.oneshot(keyed("/", GUEST_KEY, "")).await.unwrap();
+    assert_eq!(response.status(), 204);
+    assert_eq!(response.extensions().get::<Verdict>(), None);
 }
 
 #[tokio::test(start_paused = true)]

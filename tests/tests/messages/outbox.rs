@@ -1,15 +1,16 @@
 //! The outbox publishes an event if its transaction commits.
 
-use std::time::Duration;
+use std::{collections::HashMap, thread, time::Duration};
 
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, PostgresStore, SqliteStore, Tx, idempotent,
-    messages::{Inbox, Message, Outbox, Relay},
+    messages::{Event, FailedEventFilter, Inbox, Message, Outbox, Relay},
     store::SqlStore,
 };
 use idempotent_tests::http::{keyed, send};
+use serde::Serialize;
 use sqlx::{Connection as _, Postgres, Sqlite};
 use tokio::time::{sleep, timeout};
 
@@ -222,6 +223,96 @@ async fn an_event_is_rejected_after_its_transaction_has_ended<DB: TestDatabase>(
         assert_has_no_transaction(&published.unwrap_err());
     }
     assert_eq!(service.left().await, 0);
+}
+
+/// SQLite rolls back on a thread of its own. Until then, sqlx reports an open transaction.
+#[tokio::test]
+async fn an_event_is_rejected_while_sqlite_still_rolls_back_its_dropped_transaction() {
+    let service = MessageService::sqlite().await;
+    let mut connection = service.pool.acquire().await.unwrap();
+    let slowly = || thread::sleep(Duration::from_millis(100));
+    connection
+        .lock_handle()
+        .await
+        .unwrap()
+        .set_rollback_hook(slowly);
+
+    drop(connection.begin().await.unwrap());
+    let published = service.outbox.publish(&mut connection, &order("tea")).await;
+    assert_has_no_transaction(&published.unwrap_err());
+
+    drop(connection.begin().await.unwrap());
+    let sent = service.outbox.send(&mut connection, &message("tea")).await;
+    assert_has_no_transaction(&sent.unwrap_err());
+    assert_eq!(service.left().await, 0);
+}
+
+#[tokio::test]
+async fn an_event_is_rejected_after_sqlite_has_rolled_back_its_tx() {
+    let service = MessageService::sqlite().await;
+    let (inbox, received) = (service.inbox().await, message("{}"));
+    let handled = inbox.process(&received, async |mut tx| {
+        let abort = "INSERT OR ROLLBACK INTO effects VALUES (NULL)";
+        Sqlite::run(&mut tx, abort).await.unwrap_err();
+        service.outbox.publish(&mut tx, &order("tea")).await
+    });
+    handled.await.unwrap_err();
+    assert_eq!(service.left().await, 0);
+}
+
+#[tokio::test]
+async fn an_event_that_is_no_json_is_an_encoding_error() {
+    #[derive(Serialize)]
+    struct Moved(HashMap<(u8, u8), u8>);
+    impl Event for Moved {
+        const TYPE: &'static str = "piece.moved";
+    }
+    let service = MessageService::sqlite().await;
+    let mut transaction = service.begin().await;
+    let event = Moved(HashMap::from([((1, 2), 3)]));
+    let published = service.outbox.publish(&mut transaction, &event).await;
+    assert!(
+        matches!(published, Err(sqlx::Error::Encode(_))),
+        "{published:?}"
+    );
+}
+
+#[tokio::test]
+async fn handlers_change_role_has_no_effect_on_sqlite() {
+    let mut service = MessageService::sqlite().await;
+    service.outbox = service.outbox.handlers_change_role();
+    service.enqueue([message("tea")]).await;
+    assert_eq!(service.left().await, 1);
+}
+
+#[tokio::test]
+async fn a_dead_letter_can_be_retried_for_six_days_or_for_max_retry_age() {
+    const DIED_SIX_DAYS_AGO: &str = "UPDATE outbox_messages SET dead_at = enqueued_at,
+        enqueued_at = enqueued_at - 3600000 * iif(id = 1, 6 * 24 - 1, 6 * 24 + 1)";
+    let mut service = MessageService::sqlite().await;
+    service.enqueue(["younger", "older"].map(message)).await;
+    service.run(DIED_SIX_DAYS_AGO).await;
+    let dead = service
+        .outbox
+        .failed_events(&FailedEventFilter::new())
+        .await
+        .unwrap();
+    let ids: Vec<_> = dead.events.iter().map(|event| event.id).collect();
+    assert_eq!(service.outbox.retry(&ids).await.unwrap(), ids[..1]);
+
+    service.outbox = service.outbox.max_retry_age(Duration::from_hours(7 * 24));
+    let clone = service.outbox.clone();
+    assert_eq!(clone.retry(&ids[1..]).await.unwrap(), ids[1..]);
+}
+
+#[tokio::test]
+async fn the_debug_output_of_a_statement_shows_no_message() {
+    let service = MessageService::sqlite().await;
+    let statement = service
+        .outbox
+        .statement(&message("tea").ordered_by("secret"));
+    let output = format!("{:?}", statement.unwrap());
+    assert!(!output.contains("secret"), "{output}");
 }
 
 fn assert_has_no_transaction(error: &sqlx::Error) {

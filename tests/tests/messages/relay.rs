@@ -17,7 +17,7 @@ use idempotent_runtime::messages::{
 use idempotent_tests::{http::until, log::Log, wait::eventually};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use sqlx::{PgPool, Postgres};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     broker::Broker,
@@ -110,6 +110,21 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(
     sleep(Duration::from_millis(500)).await;
     service.enqueue([message("tea")]).await;
     service.until_left(0).await;
+    relay.stop().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+async fn a_message_wakes_an_idle_relay() {
+    let service = MessageService::sqlite().await;
+    let relay = Relay::new(&service.outbox, Broker::new());
+    let relay = start(relay.try_poll_interval(Duration::from_hours(1)).unwrap());
+    // An idle relay doubles its pauses, so it polls after 8 s and then after 16 s.
+    sleep(Duration::from_secs(10)).await;
+    service.enqueue([message("tea")]).await;
+    timeout(Duration::from_secs(5), service.until_left(0))
+        .await
+        .unwrap();
     relay.stop().await;
 }
 

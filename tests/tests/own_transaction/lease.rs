@@ -82,6 +82,22 @@ async fn one_retry_outlasts_the_lease_of_a_dead_process_unless_a_wait_is_chosen(
 }
 
 #[tokio::test]
+async fn the_option_wait_replaces_the_default_of_eleven_seconds() {
+    let mut shop = Shop::new().await;
+    shop.settings = Settings::default();
+    let layer = IdempotencyLayer::new(shop.runtime().await).own_transaction();
+    let app = Router::new()
+        .route("/", post(async || StatusCode::GONE))
+        .layer(layer.try_wait(Duration::ZERO).unwrap());
+    let _first = Paused::start(&shop, pause_before_statement).await;
+    // Nobody renews a claim with another token, so a retry that waits would run.
+    shop.execute("UPDATE idempotency_records SET token = uuid_send(gen_random_uuid())")
+        .await;
+    let rejected = send(&app, keyed("/", "k", "tea")).await;
+    assert_eq!(rejected.problem(), "urn:idempotency:in-flight");
+}
+
+#[tokio::test]
 async fn a_handler_of_25_seconds_runs_once_beside_duplicates_on_another_replica() {
     let (log, _guard) = Log::begin();
     let mut shop = Shop::new().await;

@@ -27,7 +27,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use serde::{Deserialize, Serialize};
 use sqlx::{AssertSqlSafe, Postgres};
 
-use crate::shop::{Attempt, Outcome, Replica, Shop, created, execute, runtime};
+use crate::shop::{Attempt, Outcome, Replica, Shop, created, execute, respond, runtime};
 
 /// A 502 with the kind and the message of the error.
 fn error_of(context: &IdempotencyContext, response: impl IntoResponse) -> Response {
@@ -270,6 +270,38 @@ async fn it_rejects_a_response_that_would_not_be_recorded() {
         (post(endless), "pass a complete body"),
     ] {
         assert_fails(&runtime, route, ErrorKind::InvalidArgument, cure).await;
+    }
+}
+
+#[tokio::test]
+async fn it_accepts_a_body_of_exactly_max_response_bytes() {
+    let mut shop = Shop::new().await;
+    shop.settings = shop.settings.max_response_bytes(3);
+    let replica = shop.replica(async |attempt: Attempt| {
+        let (mut tx, _) = attempt.insert().await?;
+        let record = attempt.context.prepare_record(attempt.item)?;
+        execute(&mut tx, &record).await?;
+        tx.commit().await?;
+        Ok(record)
+    });
+    let replica = replica.await;
+    replica.send("a", "tea").await.assert_fresh(200);
+    replica.send("b", "milk").await.assert_fresh(502);
+}
+
+#[tokio::test]
+async fn without_the_attribute_it_fails_only_for_a_request_that_would_use_its_key() {
+    /// The context comes from a copy of the extensions, as in a request of a batch.
+    async fn unguarded(_: IdempotencyContext, mut request: Request) -> Response {
+        *request.extensions_mut() = request.extensions().clone();
+        let Ok(context) = request.extract_parts::<IdempotencyContext>().await;
+        respond(context.prepare_record(()).map_err(Into::into))
+    }
+    let app = Router::new().route("/", post(unguarded).get(unguarded));
+    for (method, status) in [("POST", 502), ("GET", 200)] {
+        let mut request = keyed("/", "k", "");
+        *request.method_mut() = method.parse().unwrap();
+        assert_eq!(send(&app, request).await.status, status, "{method}");
     }
 }
 

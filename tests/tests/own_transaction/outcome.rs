@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     body::Body,
     extract::State,
     http::{StatusCode, header},
+    response::Response,
     routing::post,
 };
 use idempotent_runtime::{
@@ -79,6 +80,95 @@ async fn the_record_follows_the_usual_rules_for_payloads_and_retention() {
         .await;
     replica.order().await.assert_fresh(201);
     assert_eq!(shop.order_ids().await, [2]);
+}
+
+/// The hours until the newest record expires.
+async fn hours_left(shop: &Shop) -> i32 {
+    let sql = "SELECT (extract(epoch FROM expires_at - now()) / 3600)::int
+        FROM idempotency_records WHERE record IS NOT NULL ORDER BY xmin::text::bigint DESC";
+    sqlx::query_scalar(sql).fetch_one(&shop.pool).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_record_has_the_retention_of_its_handler() {
+    async fn place(
+        State(pool): State<PgPool>,
+        context: IdempotencyContext,
+        item: String,
+    ) -> Response {
+        if item == "sold out" {
+            return respond(Ok((StatusCode::GONE, Verdict::Store, ())));
+        }
+        respond(
+            Attempt {
+                context,
+                pool,
+                item,
+            }
+            .place()
+            .await,
+        )
+    }
+    #[idempotent(own_transaction)]
+    async fn from_settings(
+        pool: State<PgPool>,
+        context: IdempotencyContext,
+        item: String,
+    ) -> Response {
+        place(pool, context, item).await
+    }
+    #[idempotent(own_transaction, retention = "3h")]
+    async fn with_option(
+        pool: State<PgPool>,
+        context: IdempotencyContext,
+        item: String,
+    ) -> Response {
+        place(pool, context, item).await
+    }
+    #[idempotent(own_transaction, key = item, subject = "sender")]
+    async fn event(pool: State<PgPool>, context: IdempotencyContext, item: String) -> Response {
+        place(pool, context, item).await
+    }
+    let mut shop = Shop::new().await;
+    shop.settings = shop.settings.retention(Duration::from_hours(2));
+    let layer = IdempotencyLayer::default().own_transaction();
+    let layer = layer.try_retention(Duration::from_hours(48)).unwrap();
+    let app = Router::new()
+        .route("/settings", post(from_settings))
+        .route("/option", post(with_option))
+        .route("/layer", post(place).layer(layer))
+        .route("/event", post(event))
+        .layer(Extension(shop.runtime().await))
+        .with_state(shop.pool.clone());
+    for (path, hours) in [
+        ("/settings", 2),
+        ("/option", 3),
+        ("/layer", 48),
+        ("/event", 7 * 24),
+    ] {
+        // The handler commits the success, and the library stores the error.
+        for (item, status) in [("tea", 201), ("sold out", 410)] {
+            let key = status.to_string();
+            send(&app, keyed(path, &key, item))
+                .await
+                .assert_fresh(status);
+            assert_eq!(hours_left(&shop).await, hours, "{path}: {item}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_handler_cannot_record_the_headers_of_the_library() {
+    let shop = Shop::new().await;
+    let replica = shop.replica(async |attempt: Attempt| {
+        let (mut tx, id) = attempt.insert().await?;
+        let response = ([("x-idempotent-replay", "true")], created(id));
+        let record = attempt.context.prepare_record(response)?;
+        execute(&mut tx, &record).await?;
+        tx.commit().await?;
+        Ok(record)
+    });
+    replica.await.order().await.assert_fresh(201);
 }
 
 #[tokio::test]
@@ -421,7 +511,7 @@ async fn a_namespace_may_contain_any_punctuation() {
     replica.order().await.assert_replayed(201);
 }
 
-async fn place(pool: PgPool, context: IdempotencyContext) -> axum::response::Response {
+async fn place(pool: PgPool, context: IdempotencyContext) -> Response {
     let item = "tea".to_owned();
     let attempt = Attempt {
         context,
@@ -434,17 +524,11 @@ async fn place(pool: PgPool, context: IdempotencyContext) -> axum::response::Res
 #[tokio::test]
 async fn a_request_without_a_key_needs_neither_a_branch_nor_a_store() {
     #[idempotent]
-    async fn context_last(
-        State(pool): State<PgPool>,
-        context: IdempotencyContext,
-    ) -> axum::response::Response {
+    async fn context_last(State(pool): State<PgPool>, context: IdempotencyContext) -> Response {
         place(pool, context).await
     }
     #[idempotent(own_transaction)]
-    async fn context_first(
-        context: IdempotencyContext,
-        State(pool): State<PgPool>,
-    ) -> axum::response::Response {
+    async fn context_first(context: IdempotencyContext, State(pool): State<PgPool>) -> Response {
         place(pool, context).await
     }
     let shop = Shop::new().await;

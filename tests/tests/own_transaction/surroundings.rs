@@ -11,7 +11,10 @@ use axum::{
     routing::post,
 };
 use futures_util::future::join_all;
-use idempotent_runtime::{IdempotencyContext, IdempotencyLayer, idempotent};
+use idempotent_runtime::{
+    Caller, IdempotencyContext, IdempotencyLayer, IdempotencyRuntime, PostgresStore, Verdict,
+    idempotent,
+};
 use idempotent_tests::{
     http::{keyed, send},
     log::Log,
@@ -126,6 +129,26 @@ async fn a_timeout_below_the_layer_frees_the_key_unless_a_record_is_committed() 
         committed.assert_replayed(201);
     }
     assert_eq!(shop.order_ids().await.len(), 1);
+}
+
+#[tokio::test]
+async fn the_verdict_of_the_runtime_cannot_store_a_timeout_but_can_call_it_unknown() {
+    let shop = Shop::new().await;
+    let store = PostgresStore::new(shop.pool.clone(), "orders")
+        .await
+        .unwrap();
+    for (key, verdict, retry) in [
+        ("a", Verdict::Store, 504),
+        ("b", Verdict::OutcomeUnknown, 409),
+    ] {
+        let builder = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
+        let runtime = builder.verdict(move |_| verdict).build().unwrap();
+        let app = Router::new()
+            .route("/", post(async || StatusCode::GATEWAY_TIMEOUT))
+            .layer(IdempotencyLayer::new(runtime).own_transaction());
+        send(&app, keyed("/", key, "")).await.assert_fresh(504);
+        send(&app, keyed("/", key, "")).await.assert_fresh(retry);
+    }
 }
 
 #[tokio::test]

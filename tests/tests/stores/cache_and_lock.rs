@@ -4,20 +4,23 @@ use std::{error::Error as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime,
+    Caller, IdempotencyRuntime, Settings,
     lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
     store::{
         Cache, Entry, LockedStore, Put, Record, StorageKey, Store, StoreError, StoreErrorKind,
         Token,
-        unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        unstable::{
+            JournalState,
+            claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        },
     },
 };
 use idempotent_tests::{
     log::Log,
     service::Service,
-    store::{Answer, Commands as _, HOUR, claim, key, record},
+    store::{Answer, Commands as _, HOUR, claim, journal, key, record},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::faulty_cache::{FaultyLock, MapCache};
 
@@ -133,6 +136,94 @@ async fn no_claim_is_lost_while_the_lock_is_busy() {
     );
 }
 
+/// The holder of the lock may be writing the claim of this request, whose reply was lost.
+#[tokio::test(start_paused = true)]
+async fn a_key_without_an_entry_is_neither_completed_nor_released_while_its_lock_is_busy() {
+    let replicas = Replicas::new();
+    let token = Token::unique();
+    let _guard = replicas.lock_key().await;
+    for error in [
+        completes(&replicas.one, token).await.unwrap_err(),
+        releases(&replicas.one, token).await.unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), StoreErrorKind::Busy, "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_waits_for_a_lock_that_is_busy_for_a_moment() {
+    let replicas = Replicas::new();
+    let guard = replicas.lock_key().await;
+    let unlock = async {
+        sleep(Duration::from_millis(35)).await;
+        drop(guard);
+    };
+    let (completed, ()) = tokio::join!(completes(&replicas.one, Token::unique()), unlock);
+    assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_cannot_read_under_its_lock_does_not_trust_its_earlier_read() {
+    for command in ["claim", "renew", "complete", "release"] {
+        let replicas = Replicas::new();
+        let (store, token) = (&replicas.one, Token::unique());
+        if command != "claim" {
+            claims(store, token).await.unwrap();
+        }
+        let guard = replicas.lock_key().await;
+        let waiting = async {
+            match command {
+                "claim" => claims(store, token).await.map(drop),
+                "renew" => renews(store, token).await.map(drop),
+                "complete" => completes(store, token).await.map(drop),
+                _ => releases(store, token).await.map(drop),
+            }
+        };
+        // After the first read, the holder of the lock stores its record, and the cache fails.
+        let name = key(1).to_string();
+        let (token, record) = (Token::unique(), record(5));
+        let other = Entry::Record { token, record }.to_bytes();
+        let holder = async {
+            sleep(Duration::from_millis(5)).await;
+            replicas.cache.write(&name, other.clone(), HOUR);
+            replicas.cache.reads.fail();
+            drop(guard);
+        };
+        let (result, ()) = tokio::join!(waiting, holder);
+        assert_eq!(replicas.cache.read(&name), Some(other), "{command}");
+        assert_eq!(result.unwrap_err().kind(), StoreErrorKind::Unavailable);
+        assert!(replicas.lock.lock.is_empty(), "{command}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_stores_in_one_process_share_the_default_lock() {
+    let cache = MapCache::default();
+    cache.writes.delay(Duration::from_millis(5));
+    let (one, two) = (LockedStore::new(cache.clone()), LockedStore::new(cache));
+    let (a, b) = (Token::unique(), Token::unique());
+    let (first, second) = tokio::join!(claims(&one, a), claims(&two, b));
+    let both_run = [ClaimOutcome::Claimed, ClaimOutcome::Claimed];
+    assert_ne!([first.unwrap(), second.unwrap()], both_run);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_cache_never_gets_an_expiry_of_zero() {
+    let store = Replicas::new().one;
+    store
+        .complete(&key(1), Token::unique(), record(10), Duration::ZERO)
+        .await
+        .unwrap();
+    assert!(store.get(&key(1)).await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_journal_is_rejected() {
+    let entry = Entry::Journal(journal(JournalState::Open));
+    let put = Replicas::new().one.put(&key(1), entry, HOUR).await;
+    assert_eq!(put.unwrap_err().kind(), StoreErrorKind::Unsupported);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_slow_cache_stores_claims_and_records() {
     let replicas = Replicas::new();
@@ -140,6 +231,16 @@ async fn a_slow_cache_stores_claims_and_records() {
     let service = Service::on([replicas.one]);
     service.replica().send("/", "x").await.assert_fresh(201);
     service.replica().send("/", "x").await.assert_replayed(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_timeout_below_a_second_is_an_error() {
+    for (millis, is_valid) in [(999, false), (1000, true)] {
+        let settings = Settings::default().store_timeout(Duration::from_millis(millis));
+        let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
+        let built = builder.store(Replicas::new().one).build();
+        assert_eq!(built.is_ok(), is_valid, "{millis}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,6 +298,15 @@ async fn a_write_that_was_given_up_keeps_the_lock_until_it_ends() {
     .await;
     assert!(claim.is_err());
     assert!(replicas.lock.lock.is_empty() && replicas.cache.keys().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_hangs_fails_before_its_lock_expires() {
+    let replicas = Replicas::new();
+    replicas.cache.writes.hang();
+    let start = Instant::now();
+    claims(&replicas.one, Token::unique()).await.unwrap_err();
+    assert!(start.elapsed() < *replicas.lock.ttl.lock());
 }
 
 #[tokio::test(start_paused = true)]

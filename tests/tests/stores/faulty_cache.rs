@@ -133,6 +133,8 @@ pub(crate) struct FaultyLock {
     pub(crate) lock: InProcessLock,
     /// The calls of [`DistributedLock::try_acquire`].
     pub(crate) acquires: Calls,
+    /// The `ttl` of the last call.
+    pub(crate) ttl: Arc<Mutex<Duration>>,
 }
 
 impl FaultyLock {
@@ -140,6 +142,7 @@ impl FaultyLock {
         Self {
             lock: InProcessLock::new(),
             acquires: Calls::default(),
+            ttl: Arc::default(),
         }
     }
 }
@@ -152,6 +155,7 @@ impl DistributedLock for FaultyLock {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
+        *self.ttl.lock() = ttl;
         self.acquires.call().await?;
         self.lock.try_acquire(key, ttl, wait).await
     }

@@ -1,15 +1,19 @@
 //! The store in memory: its size stays within its limit, and it frees what it does not need.
 use std::{sync::Arc, time::Duration};
 
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use futures_util::FutureExt;
 use idempotent_runtime::{
-    MemoryStore,
-    store::{Claim, Entry, Put, Record, Store, StoreErrorKind, Token, WhenFull},
+    ErrorKind, MemoryStore,
+    store::{
+        Claim, Entry, Put, Record, Store, StoreErrorKind, Token, WhenFull,
+        unstable::{EntryVersion, JournalState, Journals as _, Swap},
+    },
 };
 use idempotent_tests::{
     http::Outcome,
     service::Service,
-    store::{HOUR, fingerprint, key, record},
+    store::{Answer, Commands as _, HOUR, fingerprint, journal, key, record},
 };
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tokio::time::{advance, sleep};
@@ -39,6 +43,39 @@ async fn read(store: &MemoryStore, n: u64) -> Option<Arc<Record>> {
     }
 }
 
+/// Panics if the key has no record.
+async fn has_body(store: &MemoryStore, n: u64) -> bool {
+    let record = read(store, n).await.expect("the record is stored");
+    record.response().unwrap().body.is_some()
+}
+
+fn store_of_one_mib(when_full: WhenFull) -> MemoryStore {
+    let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
+    store.when_full(when_full)
+}
+
+/// Claims a key, and replaces the claim with `entry`, as a workflow does.
+async fn swap_in(store: &MemoryStore, n: u64, entry: Entry, lifetime: Duration) -> Answer<Swap> {
+    let token = Token::unique();
+    store.put(&key(n), claim(token), HOUR).await.unwrap();
+    let claimed = EntryVersion::Claim { token };
+    store.swap(&key(n), claimed, Some(entry), lifetime).await
+}
+
+async fn open_journal(store: &MemoryStore, n: u64) -> Answer<Swap> {
+    let entry = Entry::Journal(journal(JournalState::Open));
+    swap_in(store, n, entry, Duration::MAX).await
+}
+
+/// Stores the record with which a workflow ends.
+async fn close_journal(store: &MemoryStore, n: u64, bytes: usize, retention: Duration) {
+    let mut record = Arc::unwrap_or_clone(record(bytes));
+    record.journal = Some("{}".to_owned());
+    let (token, record) = (Token::unique(), Arc::new(record));
+    let entry = Entry::Record { token, record };
+    swap_in(store, n, entry, retention).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_full_store_removes_the_oldest_records() {
     let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
@@ -60,6 +97,27 @@ async fn a_full_store_removes_the_oldest_records() {
 fn a_limit_without_room_for_records_is_an_error() {
     let error = MemoryStore::new().try_max_bytes(256).unwrap_err();
     assert!(error.to_string().contains("max_bytes` is 256"), "{error}");
+    assert!(MemoryStore::new().try_max_bytes((16 << 10) - 1).is_err());
+    assert!(MemoryStore::new().try_max_bytes(16 << 10).is_ok());
+}
+
+#[test]
+fn a_malformed_namespace_is_an_error() {
+    let error = MemoryStore::with_namespace("my shop").unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Configuration);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_default_limit_is_256_mib() {
+    let store = MemoryStore::new();
+    // All keys share one body, so the test needs little memory.
+    let record = record(MIB);
+    for n in 0..300 {
+        let key = key(n);
+        let stored = store.complete(&key, Token::unique(), Arc::clone(&record), HOUR);
+        stored.await.unwrap();
+    }
+    assert_eq!(store.stored_bytes().div_ceil(MIB), 256);
 }
 
 #[tokio::test]
@@ -161,6 +219,69 @@ async fn writes_remove_expired_records() {
     assert!(store.len() < 5_100, "{}", store.len());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_write_keeps_the_records_that_follow_an_expired_one() {
+    let store = MemoryStore::new();
+    for n in 0..200 {
+        put_record(&store, n, 20, if n < 100 { HOUR } else { 2 * HOUR }).await;
+    }
+    advance(HOUR).await;
+    for n in 200..500 {
+        put_record(&store, n, 20, HOUR).await;
+    }
+    for n in 100..500 {
+        assert!(read(&store, n).await.is_some(), "record {n}");
+    }
+    assert_eq!(store.len(), 400);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_store_evicts_nothing_if_an_expired_record_makes_room() {
+    for when_full in [WhenFull::Evict, WhenFull::Reject] {
+        let recorder = DebuggingRecorder::new();
+        let _recorder = metrics::set_default_local_recorder(&recorder);
+        let store = store_of_one_mib(when_full);
+        put_record(&store, 0, 3000, HOUR).await;
+        advance(Duration::from_secs(1)).await;
+        let mut last = 1;
+        while store.stored_bytes() < MIB - 2000 {
+            put_record(&store, last, 1000, 2 * HOUR).await;
+            last += 1;
+        }
+        advance(HOUR).await;
+        put_record(&store, last, 3000, HOUR).await;
+
+        assert!(store.stored_bytes() <= MIB, "{when_full:?}");
+        for n in 1..=last {
+            assert!(read(&store, n).await.is_some(), "{when_full:?}: record {n}");
+        }
+        for (key, .., value) in recorder.snapshotter().snapshot().into_vec() {
+            if key.key().name() == "idempotency.evicted" {
+                assert_eq!(value, DebugValue::Counter(0), "{when_full:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purge_removes_exactly_the_expired_records() {
+    let store = MemoryStore::new();
+    for n in 0..200 {
+        let retention = if n % 2 == 0 { HOUR } else { 2 * HOUR };
+        if n < 100 {
+            put_record(&store, n, 20, retention).await;
+        } else {
+            close_journal(&store, n, 20, retention).await;
+        }
+    }
+    advance(HOUR).await;
+    assert_eq!(store.purge().await.unwrap(), 100);
+    for n in (1..200).step_by(2) {
+        assert!(read(&store, n).await.is_some(), "record {n}");
+    }
+    assert_eq!(store.len(), 100);
+}
+
 #[test]
 fn the_store_allocates_hardly_more_memory_than_its_limit() {
     for mib in 3..8 {
@@ -173,6 +294,18 @@ fn the_store_allocates_hardly_more_memory_than_its_limit() {
         let taken = taken.bytes_current as f64 / (mib * MIB) as f64;
         assert!((0.7..1.1).contains(&taken), "{taken} of {mib} MiB");
     }
+}
+
+#[tokio::test]
+async fn a_header_counts_with_more_than_its_text() {
+    let store = MemoryStore::new();
+    let headers = vec![(header::VIA, HeaderValue::from_static("a")); 100];
+    let record = Arc::new(Record::new(fingerprint(), StatusCode::OK, headers, None));
+    store
+        .complete(&key(0), Token::unique(), record, HOUR)
+        .await
+        .unwrap();
+    assert!(store.stored_bytes() > 100 * size_of::<(HeaderName, HeaderValue)>());
 }
 
 #[tokio::test(start_paused = true)]
@@ -331,4 +464,88 @@ async fn large_responses_do_not_evict_the_records_of_others() {
     advance(HOUR).await;
     store.purge().await.unwrap();
     assert_eq!(store.stored_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_above_4_kib_loses_its_response_instead_of_being_evicted() {
+    for (bytes, is_kept) in [(3500, false), (4100, true)] {
+        let store = store_of_one_mib(WhenFull::Evict);
+        for n in 0..400 {
+            put_record(&store, n, bytes, HOUR).await;
+            advance(Duration::from_millis(1)).await;
+        }
+        assert_eq!(read(&store, 0).await.is_some(), is_kept, "{bytes}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_responses_that_have_expired_leave_their_room_to_new_ones() {
+    let store = store_of_one_mib(WhenFull::Evict);
+    put_record(&store, 0, MIB / 3, HOUR).await;
+    advance(HOUR).await;
+    store.purge().await.unwrap();
+    for n in 1..300 {
+        put_record(&store, n, 3000, HOUR).await;
+    }
+    advance(Duration::from_secs(1)).await;
+    put_record(&store, 300, MIB / 3, HOUR).await;
+    assert!(has_body(&store, 300).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_rejects_keeps_its_first_responses_up_to_an_eighth_above_its_limit() {
+    let store = store_of_one_mib(WhenFull::Reject);
+    for n in 0..40 {
+        // With its overhead, each record needs almost 1/32 of the store.
+        put_record(&store, n, MIB / 32 - 500, HOUR).await;
+    }
+    for n in 0..40 {
+        assert_eq!(has_body(&store, n).await, n < 36, "record {n}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_store_evicts_records_for_a_new_journal_or_rejects_it() {
+    for when_full in [WhenFull::Evict, WhenFull::Reject] {
+        let store = store_of_one_mib(when_full);
+        let token = Token::unique();
+        store.put(&key(0), claim(token), HOUR).await.unwrap();
+        for n in 1..400 {
+            put_record(&store, n, 3000, HOUR).await;
+        }
+        let mut journal = journal(JournalState::Open);
+        journal.content = vec![b'x'; 10_000].into();
+        let (claimed, new) = (EntryVersion::Claim { token }, Entry::Journal(journal));
+        let opened = store.swap(&key(0), claimed, Some(new), Duration::MAX).await;
+        if when_full == WhenFull::Reject {
+            assert_eq!(opened.unwrap_err().kind(), StoreErrorKind::Full);
+        } else {
+            opened.unwrap();
+            assert!(store.stored_bytes() <= MIB);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_journal_opens_after_workflows_have_used_half_of_the_store() {
+    let store = store_of_one_mib(WhenFull::Evict);
+    close_journal(&store, 0, MIB / 2 - 1000, HOUR).await;
+    open_journal(&store, 1).await.unwrap();
+    close_journal(&store, 2, 1000, HOUR).await;
+    let error = open_journal(&store, 3).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Full);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_responses_of_workflows_leave_a_quarter_of_the_store_to_other_records() {
+    let store = store_of_one_mib(WhenFull::Evict);
+    for n in 0..4 {
+        close_journal(&store, n, MIB / 4 - 1000, HOUR).await;
+        assert_eq!(has_body(&store, n).await, n < 3, "record {n}");
+    }
+    // A large response gets at most half of that quarter.
+    for (n, bytes, fits) in [(4, MIB / 7, false), (5, MIB / 9, true)] {
+        put_record(&store, n, bytes, HOUR).await;
+        assert_eq!(has_body(&store, n).await, fits, "{bytes}");
+    }
 }

@@ -62,6 +62,27 @@ async fn a_commit_that_fails_is_no_success() {
     assert_eq!(service.rows("tea").await, 1);
 }
 
+/// After any other failure, the transaction may be committed, so a retry could write twice.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_key_a_conflict_at_the_commit_asks_for_a_retry() {
+    const CONFLICT_AT_COMMIT: &str = "
+        CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN RAISE serialization_failure; END';
+        CREATE CONSTRAINT TRIGGER conflict AFTER INSERT ON orders INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION conflict()";
+    let service = OrderService::postgres().await;
+    let Database::Postgres(pool) = &service.database else {
+        panic!("the service is on SQLite")
+    };
+    sqlx::raw_sql(CONFLICT_AT_COMMIT)
+        .execute(pool)
+        .await
+        .unwrap();
+    let reply = service.order_without_key("tea", "succeed").await;
+    assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
+    assert_eq!(service.rows("tea").await, 0);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicates_run_once_with_serializable_transactions() {
     let service = OrderService::on(PostgresDatabase::isolated("serializable").await, 10).await;

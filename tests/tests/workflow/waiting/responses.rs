@@ -80,6 +80,16 @@ async fn the_pending_response_is_also_sent_after_an_error_and_is_not_stored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_pending_response_is_never_marked_as_a_replay() {
+    let shop = Shop::paused().with_script(async |mut attempt| {
+        let page = [("x-idempotent-replay", "true")];
+        attempt.payment(EXPIRY).pending_response(page).await?;
+        Ok(SHIPPED)
+    });
+    reply(&shop.front(), "a").await.assert_fresh(200);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_response_that_is_no_2xx_is_a_500_and_the_wait_goes_on() {
     let (log, _guard) = Log::begin();
     let shop = Shop::paused().with_script(async |mut attempt| {
