@@ -209,12 +209,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
             Value::Text(&headers),
             Value::OptionalText(message.ordering_key.as_deref()),
         ];
-        if DB::DIALECT == Dialect::Sqlite {
-            // `ping` waits until SQLite has rolled back a savepoint that was dropped before.
-            // Otherwise this rollback could undo the insert.
-            within(TIMEOUT, transaction.ping()).await?;
-        }
-        if !transaction.is_in_transaction() {
+        if !within(TIMEOUT, has_transaction::<DB>(transaction)).await? {
             // Without a transaction the event would be published even if the other writes of the
             // caller fail.
             return Err(sqlx::Error::InvalidArgument(
@@ -318,6 +313,25 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             handlers_change_role: self.handlers_change_role,
         }
     }
+}
+
+async fn has_transaction<DB: SqlDatabase>(connection: &mut DB::Connection) -> sqlx::Result<bool> {
+    if DB::DIALECT != Dialect::Sqlite {
+        return Ok(connection.is_in_transaction());
+    }
+    // `ping` waits until SQLite has rolled back a transaction or a savepoint that was dropped
+    // before.
+    connection.ping().await?;
+    if !connection.is_in_transaction() {
+        return Ok(false);
+    }
+    // After some errors SQLite rolls back by itself, which `sqlx` does not notice. Only then can a
+    // new transaction begin.
+    if DB::run(connection, "BEGIN".into_sql_str()).await.is_err() {
+        return Ok(true);
+    }
+    DB::run(connection, "ROLLBACK".into_sql_str()).await?;
+    Ok(false)
 }
 
 fn check(message: &Message) -> Outcome {

@@ -261,6 +261,21 @@ async fn an_event_is_rejected_after_sqlite_has_rolled_back_its_tx() {
 }
 
 #[tokio::test]
+async fn an_event_is_rejected_after_sqlite_has_rolled_back_an_own_transaction() {
+    let service = MessageService::sqlite().await;
+    let mut transaction = service.begin().await;
+    let abort = "INSERT OR ROLLBACK INTO effects VALUES (NULL)";
+    Sqlite::run(&mut transaction, abort).await.unwrap_err();
+    let published = service
+        .outbox
+        .publish(&mut transaction, &order("tea"))
+        .await;
+    assert_has_no_transaction(&published.unwrap_err());
+    transaction.commit().await.unwrap_err();
+    assert_eq!(service.left().await, 0);
+}
+
+#[tokio::test]
 async fn an_event_that_is_no_json_is_an_encoding_error() {
     #[derive(Serialize)]
     struct Moved(HashMap<(u8, u8), u8>);
