@@ -73,7 +73,7 @@ pub mod workflow_reference {}
 pub mod payments {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(any(not(doctest), all(feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
+#[cfg_attr(any(not(doctest), all(feature = "messages", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
 
 #[doc = include_str!("rustdoc_links.txt")]

@@ -5,7 +5,7 @@ use std::{
     io::{Write as _, stdout},
     net::SocketAddr,
     os::unix::process::ExitStatusExt as _,
-    process::{self, Stdio},
+    process::{self, ExitStatus, Stdio},
     time::Duration,
 };
 
@@ -112,6 +112,17 @@ impl Process {
             .expect("a child process can be killed");
     }
 
+    /// Sends `SIGTERM`, and returns when the process has ended.
+    ///
+    /// # Panics
+    ///
+    /// The process fails, or does not end within a minute.
+    pub async fn terminate(self) {
+        kill_process(self.pid(), Signal::TERM).expect("a child process takes signals");
+        let status = self.wait().await;
+        assert!(status.success(), "the process has failed: {status}");
+    }
+
     /// Suspends the process, and returns when all its threads have stopped. Its connections stay
     /// open.
     ///
@@ -151,16 +162,20 @@ impl Process {
     /// # Panics
     ///
     /// The process ends in another way, or does not end within a minute.
-    pub async fn wait_for_kill(mut self) {
-        let status = timeout(TIMEOUT, self.child.wait()).await;
-        let status = status
-            .expect("the process ends in time")
-            .expect("a child process");
+    pub async fn wait_for_kill(self) {
+        let status = self.wait().await;
         assert_eq!(
             status.signal(),
             Some(9),
             "the process was not killed: {status}"
         );
+    }
+
+    async fn wait(mut self) -> ExitStatus {
+        let status = timeout(TIMEOUT, self.child.wait()).await;
+        status
+            .expect("the process ends in time")
+            .expect("a child process")
     }
 }
 

@@ -202,7 +202,8 @@ pub(crate) fn is_temporary(outcome: &Outcome) -> bool {
 
 /// A proxy in front of the server at this address, and the address of the proxy.
 pub(crate) fn proxied(url: &str) -> (Proxy, String) {
-    let (_, address) = url.rsplit_once(['@', '/']).unwrap();
+    let address = url.split(['@', '/']).rfind(|part| part.contains(':'));
+    let address = address.unwrap();
     let proxy = Proxy::to(address.parse().unwrap());
     let url = url.replace(address, &proxy.address().to_string());
     (proxy, url)

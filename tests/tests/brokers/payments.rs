@@ -2,7 +2,9 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use idempotent_runtime::messages::{Consumer, Delivery, Event, Failure, Inbox, MessageBusSettings};
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Event, Failure, Inbox, MessageBusSettings, Outbox,
+};
 use idempotent_tests::{sqlite::SqliteFile, wait::eventually};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -89,6 +91,17 @@ impl Payments<Sqlite> {
     pub(crate) async fn new() -> Self {
         let file = SqliteFile::new();
         Self::open(file.pool(), Some(file)).await
+    }
+
+    /// Uses an SQLite database that the test keeps.
+    pub(crate) async fn in_file(pool: Pool<Sqlite>) -> Self {
+        Self::open(pool, None).await
+    }
+
+    /// An outbox in the same database.
+    pub(crate) async fn outbox(&self) -> Outbox<Sqlite> {
+        Outbox::migrate(&self.pool).await.unwrap();
+        Outbox::new(self.pool.clone(), "shop").await.unwrap()
     }
 
     /// All stored payments, in the order of their commits.

@@ -19,13 +19,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connect,
+    connect, local_queue,
     message::{Received, earlier_deliveries, is_uncounted},
     parse,
     publisher::RabbitPublisher,
     topology::{
-        Binding, QueueType, dead_letter_queue, declare, declare_failure_queues, retry_queue,
-        setup_failure, unhandled_queue,
+        Binding, QueueType, dead_letter_queue, declare_and_bind, declare_failure_queues,
+        retry_queue, setup_failure, unhandled_queue,
     },
 };
 use crate::{
@@ -239,6 +239,16 @@ impl RabbitMq {
     /// Then waits for the running handlers. If the connection to RabbitMQ is lost, a new one is
     /// opened.
     ///
+    /// A queue misses the events that are published before it is bound. So from this call until the
+    /// queue is bound, and again after a lost connection, no [`RabbitPublisher`] of this process
+    /// publishes to the exchanges of the queue. The events wait in the outbox, and the relay logs
+    /// a warning if this takes more than five seconds.
+    ///
+    /// * Call `run` before you start the relay. The wait begins with the call, so you can spawn the
+    ///   returned future. It ends when this future ends or is dropped.
+    /// * Write the same host, port and virtual host in both addresses.
+    /// * The relays of other processes do not wait.
+    ///
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the
@@ -246,24 +256,29 @@ impl RabbitMq {
     /// name](Self::inbox_name), RabbitMQ would not accept the name of the queue or of a binding, or
     /// the [set-up of RabbitMQ](crate::guide::servers#rabbitmq) is wrong. Outages and later
     /// failures are logged, counted in `idempotency.background_errors`, and retried for ever.
-    pub async fn run<DB: SqlDatabase>(
+    pub fn run<DB: SqlDatabase>(
         mut self,
         consumer: Consumer<DB>,
         shutdown: impl Future,
-    ) -> Result<(), Error> {
-        self.prepare(&consumer).inspect_err(log_start_error)?;
-        let consumer_loop = Arc::new(ConsumerLoop {
-            publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
-            dispatcher: Dispatcher::new(consumer, self.order),
-            rabbit: self,
-            stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
-        });
-        let stopping = async {
-            shutdown.await;
-            consumer_loop.dispatcher.stop.cancel();
-            Ok(())
-        };
-        tokio::try_join!(consumer_loop.run(), stopping).map(drop)
+    ) -> impl Future<Output = Result<(), Error>> {
+        let prepared = self.prepare(&consumer).inspect_err(log_start_error);
+        let is_bound =
+            prepared.map(|()| local_queue::register(&self.uri, &self.queue, &self.bindings));
+        async move {
+            let consumer_loop = Arc::new(ConsumerLoop {
+                is_bound: is_bound?,
+                publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
+                dispatcher: Dispatcher::new(consumer, self.order),
+                rabbit: self,
+                stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
+            });
+            let stopping = async {
+                shutdown.await;
+                consumer_loop.dispatcher.stop.cancel();
+                Ok(())
+            };
+            tokio::try_join!(consumer_loop.run(), stopping).map(drop)
+        }
     }
 
     /// Adds the prefix and the default bindings, and checks the set-up.
@@ -324,6 +339,8 @@ struct ConsumerLoop<DB: SqlDatabase> {
     publisher: RabbitPublisher,
     /// The unused part of [`MAX_STUCK_SIZE`].
     stuck_bytes: Semaphore,
+    /// The publishers of this process wait while this is false.
+    is_bound: watch::Sender<bool>,
 }
 
 /// What the running handlers need to acknowledge their messages.
@@ -348,6 +365,8 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                 Ok(session) => break Some(session),
                 Err(failure) => failure,
             };
+            // RabbitMQ may come back without the queue.
+            self.is_bound.send_replace(false);
             self.dispatcher.errors.increment(1);
             let backoff = attempts.count_failure(&subscriber, &failure, begun.elapsed())?;
             self.dispatcher.wait(backoff).await;
@@ -375,15 +394,9 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             Order::Strict => 1,
         };
         let connection = connect(uri, queue).await.map_err(setup_failure)?;
-        declare(
-            &connection,
-            queue,
-            *queue_type,
-            *order,
-            settings.retry_limit,
-            bindings,
-        )
-        .await?;
+        declare_and_bind(&connection, queue, *queue_type, *order, bindings).await?;
+        self.is_bound.send_replace(true);
+        declare_failure_queues(&connection, queue, *queue_type, settings.retry_limit).await?;
         let first = connection.create_channel().await.map_err(setup_failure)?;
         let second = connection.create_channel().await.map_err(setup_failure)?;
         // After a crash RabbitMQ counts a delivery for every unacknowledged message, and delivers

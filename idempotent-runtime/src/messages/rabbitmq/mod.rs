@@ -4,6 +4,7 @@
 
 mod consumer;
 mod publisher;
+mod local_queue;
 mod topology;
 mod message;
 

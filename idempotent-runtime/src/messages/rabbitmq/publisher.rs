@@ -18,6 +18,7 @@ use tokio::time::{error::Elapsed, timeout_at};
 
 use super::{
     connect,
+    local_queue::wait_until_bound,
     message::Publishing,
     parse,
     topology::{declare_exchange, setup_failure},
@@ -38,6 +39,9 @@ use crate::{
 ///
 /// A message counts as published when RabbitMQ has confirmed that a queue has stored it. Messages
 /// are persistent, and have their id and type in the properties `message_id` and `type`.
+///
+/// The publisher waits until the consumers of this process have bound their queues: see
+/// [`RabbitMq::run`](super::RabbitMq::run).
 ///
 /// ```no_run
 /// # async fn publish() -> Result<(), Box<dyn std::error::Error>> {
@@ -121,7 +125,7 @@ impl RabbitPublisher {
     ///
     /// # Errors
     ///
-    /// RabbitMQ cannot be reached.
+    /// RabbitMQ cannot be reached, or a consumer of this process has not bound its queue.
     pub(super) async fn send(&self, messages: &[Publishing]) -> Result<Vec<Outcome>, Failure> {
         let SentBatch {
             mut outcomes,
@@ -148,6 +152,9 @@ impl RabbitPublisher {
     /// Sends all messages before it waits for the first confirmation.
     async fn send_batch(&self, messages: &[Publishing]) -> Result<SentBatch, Failure> {
         let channel = self.channel().await?;
+        // The channel comes first. While it is being opened, RabbitMQ may come back without its
+        // queues. And if RabbitMQ is down, a shutdown must not wait for the consumers.
+        wait_until_bound(&self.uri, &self.exchange).await?;
         let deadline = clock::after(self.confirm_timeout);
         let mut sent = Vec::with_capacity(messages.len());
         for Publishing {

@@ -76,14 +76,12 @@ pub(super) fn unhandled_queue(queue: &str) -> String {
     format!("{queue}.unhandled")
 }
 
-/// Creates the queues, exchanges and bindings that are missing. Does not change existing queues and
-/// exchanges.
-pub(super) async fn declare(
+/// Creates the main queue and its exchanges unless they exist, and binds the queue.
+pub(super) async fn declare_and_bind(
     connection: &Connection,
     queue: &str,
     queue_type: QueueType,
     order: Order,
-    retries: u32,
     bindings: &[Binding],
 ) -> Outcome {
     let dead = dead_letter_queue(queue);
@@ -111,7 +109,6 @@ pub(super) async fn declare(
             "the queue `{queue}` exists with other properties, and is used as it is: {reason}"
         );
     }
-    declare_failure_queues(connection, queue, queue_type, retries).await?;
     for Binding {
         exchange,
         routing_key,

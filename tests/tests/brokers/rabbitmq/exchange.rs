@@ -282,6 +282,20 @@ impl Source for RabbitMq {
     }
 }
 
+/// Creates an empty virtual host on the shared server, and returns its address.
+pub(super) async fn new_virtual_host() -> String {
+    let name = new_message(PAID).id;
+    let create = move || {
+        let server = RabbitServer::shared();
+        server.evaluate(&format!(
+            r#"rabbit_vhost:add(<<"{name}">>, <<"test">>),
+            rabbit_auth_backend_internal:set_permissions(<<"guest">>, <<"{name}">>, <<".*">>, <<".*">>, <<".*">>, <<"test">>)."#
+        ));
+        format!("{}/{name}", server.url())
+    };
+    spawn_blocking(create).await.unwrap()
+}
+
 async fn connect(url: &str) -> (Connection, Channel) {
     let connection = Connection::connect(url, ConnectionProperties::default())
         .await
@@ -304,7 +318,7 @@ impl Drop for TestExchange {
         let queues = std::mem::take(&mut self.queues);
         let delete = async move {
             let (_connection, channel) = connect(&url).await;
-            let endings = (1..=20).map(|n| format!(".retry.{n}"));
+            let endings = (1..=5).map(|n| format!(".retry.{n}"));
             let endings: Vec<_> = endings
                 .chain(["", ".dead", ".unhandled"].map(String::from))
                 .collect();

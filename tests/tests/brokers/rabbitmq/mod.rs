@@ -1,7 +1,9 @@
 //! Behaviour that only RabbitMQ has.
 
+mod binding;
 mod consume;
 mod formats;
+mod guide;
 mod publish;
 mod setup;
 mod unreadable;

@@ -1,0 +1,220 @@
+//! A relay waits until the consumers of its process have bound their queues.
+
+use std::{future::pending, time::Duration};
+
+use idempotent_runtime::{
+    Error,
+    messages::{Failure, Outbox, Publisher as _, RabbitMq, RabbitPublisher, Relay},
+};
+use idempotent_tests::{log::Log, wait::eventually};
+use sqlx::Sqlite;
+
+use super::exchange::{TestExchange, new_virtual_host};
+use crate::{
+    broker::{Broker as _, Running, assert_rejected, new_message, proxied},
+    payments::{PAID, Paid, Payments, settings},
+};
+
+const EVENTS: usize = 20;
+
+async fn store_events(payments: &Payments<Sqlite>, outbox: &Outbox<Sqlite>) {
+    let mut tx = payments.pool.begin().await.unwrap();
+    for _ in 0..EVENTS {
+        outbox.publish(&mut tx, &Paid::default()).await.unwrap();
+    }
+    tx.commit().await.unwrap();
+}
+
+async fn backlog(outbox: &Outbox<Sqlite>) -> usize {
+    outbox.stats().await.unwrap().backlog.try_into().unwrap()
+}
+
+/// Calls `run`, but does not poll its future.
+async fn consumer(
+    payments: &Payments<Sqlite>,
+    url: &str,
+    name: &str,
+) -> impl Future<Output = Result<(), Error>> + use<> {
+    let consumer = payments.consumer(name, settings(1)).await;
+    let rabbit = RabbitMq::new(url, name).unwrap();
+    rabbit.run(consumer, pending::<()>())
+}
+
+/// Starts a relay and two consumers while events wait. The consumer `mail` is slow: it connects
+/// only after the relay has reached it, or has published all events.
+async fn assert_that_no_consumer_misses_an_event(url: &str, after_start: impl AsyncFnOnce(&Log)) {
+    let (log, _guard) = Log::begin();
+    let payments = Payments::new().await;
+    let outbox = payments.outbox().await;
+    store_events(&payments, &outbox).await;
+
+    tokio::spawn(consumer(&payments, url, "billing").await);
+    let mail = consumer(&payments, url, "mail").await;
+    let relay = Relay::new(&outbox, RabbitPublisher::new(url).unwrap());
+    tokio::spawn(relay.run(pending::<()>()));
+    after_start(&log).await;
+    eventually("the relay waits or publishes", async || {
+        !log.with("waits, because the consumer `mail`").is_empty() || backlog(&outbox).await == 0
+    })
+    .await;
+    assert_eq!(backlog(&outbox).await, EVENTS);
+
+    tokio::spawn(mail);
+    payments.until_handled(2 * EVENTS).await;
+}
+
+#[tokio::test]
+async fn no_consumer_misses_an_event_on_a_new_virtual_host() {
+    let url = new_virtual_host().await;
+    assert_that_no_consumer_misses_an_event(&url, async |_| {}).await;
+}
+
+#[tokio::test]
+async fn a_consumer_that_is_added_misses_no_event() {
+    let (url, payments) = (new_virtual_host().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    let billing = payments.consumer("billing", settings(1)).await;
+    let earlier_version = Running::start(RabbitMq::new(&url, "billing").unwrap(), billing);
+    eventually("the consumer has started", async || {
+        !log.with("handles the messages").is_empty()
+    })
+    .await;
+    earlier_version.end().await;
+
+    assert_that_no_consumer_misses_an_event(&url, async |_| {}).await;
+}
+
+#[tokio::test]
+async fn no_consumer_misses_an_event_if_the_broker_comes_up_later() {
+    let (proxy, url) = proxied(&new_virtual_host().await);
+    proxy.cut();
+    assert_that_no_consumer_misses_an_event(&url, async |log| {
+        eventually("the relay notices the outage", async || {
+            !log.with("the relay cannot publish").is_empty()
+        })
+        .await;
+        proxy.pass();
+    })
+    .await;
+}
+
+/// The consumer `mail` loses its queue, and cannot log in for a while. It has its own user.
+#[tokio::test]
+async fn the_relay_waits_again_after_a_consumer_has_lost_its_queue_and_says_why() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    let server = exchange.server.clone().unwrap();
+    let mail_url = server.url_with_permissions("mail", [".*"; 3]);
+    let mut running = Vec::new();
+    for (name, url) in [("billing", &server.url()), ("mail", &mail_url)] {
+        let consumer = payments.consumer(name, settings(1)).await;
+        running.push(Running::start(exchange.source_at(url, name), consumer));
+        exchange.until_consumed(name).await;
+    }
+    server.evaluate(r#"rabbit_auth_backend_internal:clear_password(<<"mail">>, <<"test">>)."#);
+    exchange.delete("mail").await;
+    eventually("the consumer notices the loss", async || {
+        !log.with("tries again").is_empty()
+    })
+    .await;
+
+    let outbox = payments.outbox().await;
+    store_events(&payments, &outbox).await;
+    running.push(Running::relay(&outbox, &exchange, exchange.url()));
+    eventually("the relay warns or publishes", async || {
+        !log.with("WARN the relay").is_empty() || backlog(&outbox).await == 0
+    })
+    .await;
+    assert_eq!(backlog(&outbox).await, EVENTS);
+    let reason = format!("`{}` of this process has not bound", exchange.queue("mail"));
+    assert!(log.with("WARN the relay")[0].contains(&reason));
+
+    server.evaluate(
+        r#"rabbit_auth_backend_internal:change_password(<<"mail">>, <<"mail">>, <<"test">>)."#,
+    );
+    payments.until_handled(2 * EVENTS).await;
+    for running in running {
+        running.end().await;
+    }
+}
+
+#[tokio::test]
+async fn a_publisher_waits_only_for_the_running_consumers_of_its_exchange() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    exchange.bind("audit", PAID, None).await;
+    let url = exchange.url().to_owned();
+    let mut unbound = Vec::new();
+    for rabbit in [
+        exchange.source_at(TestExchange::UNREACHABLE, "billing"),
+        exchange.source_at(&url.replace("127.0.0.1", "other-host"), "billing"),
+        exchange.source_at(&format!("{url}/other-vhost"), "billing"),
+        RabbitMq::new(&url, "billing").unwrap().bind("other", "#"),
+    ] {
+        let consumer = payments.consumer("billing", settings(1)).await;
+        unbound.push(rabbit.run(consumer, pending::<()>()));
+    }
+    let wrong_password = exchange.source_at(&url.replace("guest@", "wrong@"), "billing");
+    assert_rejected(wrong_password, &["password"]).await;
+
+    let publisher = exchange.publisher(&url, Duration::MAX);
+    let outcomes = publisher.publish(&[new_message(PAID)]).await;
+    assert_eq!(outcomes, Ok(vec![Ok(())]));
+}
+
+#[tokio::test]
+async fn a_short_wait_is_neither_a_warning_nor_a_failure() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    exchange.create_queues("billing", consumer).await;
+    let (log, _guard) = Log::begin();
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let billing = exchange.source("billing").run(consumer, pending::<()>());
+    let publisher = exchange.publisher(exchange.url(), Duration::MAX);
+    let messages = [new_message(PAID)];
+    let (outcomes, ()) = tokio::join!(publisher.publish(&messages), async {
+        until_the_publisher_waits(&log).await;
+        tokio::spawn(billing);
+    });
+    assert_eq!(outcomes, Ok(vec![Ok(())]));
+    assert_eq!(log.with("WARN"), [""; 0]);
+}
+
+async fn until_the_publisher_waits(log: &Log) {
+    eventually("the publisher waits", async || {
+        !log.with("the publisher waits").is_empty()
+    })
+    .await;
+}
+
+/// The program probably exits, and the consumer needs the events after the next start.
+#[tokio::test]
+async fn a_waiting_event_is_not_published_when_the_consumer_ends() {
+    let (url, payments) = (new_virtual_host().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    let mail = consumer(&payments, &url, "mail").await;
+    let publisher = RabbitPublisher::new(&url).unwrap();
+    let messages = [new_message(PAID)];
+    let (outcomes, ()) = tokio::join!(publisher.publish(&messages), async {
+        until_the_publisher_waits(&log).await;
+        drop(mail);
+    });
+    assert!(matches!(outcomes, Err(Failure::Outage { .. })));
+}
+
+#[tokio::test]
+async fn a_refused_binding_is_a_warning_and_does_not_stop_the_publisher() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    exchange.bind("audit", PAID, None).await;
+    let server = exchange.server.clone().unwrap();
+    let url = server.url_with_permissions("reader", [".*", ".*", "billing"]);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(exchange.source_at(&url, "billing"), consumer);
+    exchange.until_consumed("billing").await;
+    assert_eq!(log.with("may not bind the queue").len(), 1);
+
+    let publisher = exchange.publisher(exchange.url(), Duration::MAX);
+    let outcomes = publisher.publish(&[new_message(PAID)]).await;
+    assert_eq!(outcomes, Ok(vec![Ok(())]));
+    running.end().await;
+}
