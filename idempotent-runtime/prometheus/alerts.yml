@@ -179,8 +179,15 @@ groups:
           summary: The memory store drops responses, so their retries get a 409.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyresponsesdropped
 
+      # With `InProcessBus`, an event stays in the outbox while its handler fails or is missing.
+      # The relay works then, and `InboxFailing` or `InboxUnhandled` reports the event.
       - alert: OutboxLagging
-        expr: max by (job) (outbox_lag) > 300
+        expr: |
+          max by (job) (outbox_lag) > 300
+          unless group by (job) (
+            rate(outbox_failed[7m]) > 0
+            and (rate(inbox_failed[7m]) > 0 or rate(inbox_unhandled[7m]) > 0)
+          )
         for: 5m
         labels:
           severity: critical
@@ -209,6 +216,16 @@ groups:
         annotations:
           summary: An event has become a dead letter in the outbox.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#outboxdeadletter
+
+      # The range must be longer than `max_backoff`, which is five minutes by default.
+      - alert: InboxFailing
+        expr: sum by (job) (rate(inbox_failed[7m])) > 0
+        for: 9m
+        labels:
+          severity: warning
+        annotations:
+          summary: A consumer keeps failing, and its messages will become dead letters.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#inboxfailing
 
       - alert: InboxDeadLetter
         expr: |

@@ -438,6 +438,30 @@ tests:
         values: 299x40
       - series: outbox_lag{job="short-peak", instance="a"}
         values: 0x13 301x3 0x30
+      - series: outbox_lag{job="bad-event-in-process"}
+        values: 0x9 301+60x20 0x10
+      - series: outbox_failed{job="bad-event-in-process"}
+        values: 0x4 6 7 8 8 9x4 10x4 11x4 12x4 13x10
+      - series: inbox_failed{job="bad-event-in-process"}
+        values: 0x4 6 7 8 8 9x4 10x4 11x4 12x4 13x10
+      - series: outbox_lag{job="no-handler-in-process"}
+        values: 0x9 301+60x20 0x10
+      - series: outbox_failed{job="no-handler-in-process"}
+        values: 0x4 2+2x35
+      - series: inbox_unhandled{job="no-handler-in-process"}
+        values: 0x4 2+2x35
+      - series: outbox_lag{job="no-queue"}
+        values: 0x9 301+60x20 0x10
+      - series: outbox_failed{job="no-queue"}
+        values: 0x4 1+1x35
+      - series: inbox_failed{job="no-queue"}
+        values: 0x40
+      - series: outbox_lag{job="slow-relay-and-failing-consumer"}
+        values: 0x9 301+60x20 0x10
+      - series: outbox_failed{job="slow-relay-and-failing-consumer"}
+        values: 0x40
+      - series: inbox_failed{job="slow-relay-and-failing-consumer"}
+        values: 0+1x40
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="OutboxLagging", alertstate="firing"})
         eval_time: 14m
@@ -446,6 +470,11 @@ tests:
         eval_time: 16m
         exp_samples:
           - { labels: '{job="stuck"}', value: 1 }
+          - { labels: '{job="no-queue"}', value: 1 }
+          - { labels: '{job="slow-relay-and-failing-consumer"}', value: 1 }
+      - expr: count(max_over_time(ALERTS{alertname="OutboxLagging", job=~".*-in-process"}[35m]))
+        eval_time: 35m
+        exp_samples: []
       - expr: count by (job) (ALERTS{alertname="OutboxLagging", alertstate="firing"})
         eval_time: 35m
         exp_samples: []
@@ -501,6 +530,34 @@ tests:
           - { labels: '{job="same-count-after-restart"}', value: 1 }
       - expr: count by (job) (ALERTS{alertname="OutboxDeadLetter", alertstate="firing"})
         eval_time: 60m
+        exp_samples: []
+
+  - name: InboxFailing
+    interval: 1m
+    input_series:
+      # Each backoff has its longest default value.
+      - series: inbox_failed{job="one-message", instance="a"}
+        values: 0x9 6 7 8 8 9x4 10x4 11x4 12x4 13x15
+      - series: inbox_failed{job="one-message", instance="b"}
+        values: 0x50
+      - series: inbox_failed{job="short-outage", instance="a"}
+        values: 0x9 120 144x40
+      - series: inbox_failed{job="restart", instance="a"}
+        values: 50x9 0x40
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="InboxFailing", alertstate="firing"})
+        eval_time: 18m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="InboxFailing", alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{job="one-message"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="InboxFailing", alertstate="firing"})
+        eval_time: 38m
+        exp_samples:
+          - { labels: '{job="one-message"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="InboxFailing", alertstate="firing"})
+        eval_time: 45m
         exp_samples: []
 
   - name: InboxDeadLetter

@@ -38,6 +38,9 @@ pub(super) const DELIVERY_LIMIT: i32 = 20;
 /// A message is a suspect after this many deliveries without an acknowledgement: it may be the
 /// cause of the crashes or the lost connections. One such delivery is normal after a restart.
 pub(super) const SUSPECT_DELIVERIES: i32 = 2;
+/// With [`Order::Strict`], no retry begins later than this after the delivery. RabbitMQ takes a
+/// message back after 30 minutes, and its failures would then be counted from 0 again.
+const MAX_RETRY_TIME_IN_ORDER: Duration = Duration::from_mins(20);
 
 /// The names of all headers that this library adds to a copy begin with this prefix.
 pub(super) const HEADER_PREFIX: &str = "x-idempotent-";
@@ -229,6 +232,7 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
                 backoff: None,
             });
         }
+        let retry_deadline = clock::after(MAX_RETRY_TIME_IN_ORDER);
         let mut is_waiting = false;
         loop {
             // A replica that is already running receives the suspects of a crashed replica
@@ -243,11 +247,14 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
                 return Ok(());
             };
             drop(turn);
-            let backoff = self.consumer.count_failure(message, &failure);
+            let is_outage = matches!(failure, Failure::Outage { .. });
+            let mut backoff = self.consumer.count_failure(message, &failure);
+            if self.order == Order::Strict && !is_outage {
+                backoff = backoff.filter(|backoff| clock::after(*backoff) <= retry_deadline);
+            }
             // Restarts during an outage must not make a dead letter. So after half of its
             // deliveries the message is copied, and the broker counts from 0 again.
             let can_wait = earlier_deliveries < DELIVERY_LIMIT / 2;
-            let is_outage = matches!(failure, Failure::Outage { .. });
             let stays = self.order == Order::Strict || is_outage && can_wait;
             let Some(backoff) = backoff.filter(|_| stays) else {
                 return Err(FailedDelivery { failure, backoff });

@@ -25,8 +25,9 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 ///
 /// An event stays in the outbox until the handlers of all its consumers have succeeded. So it is
 /// not lost if the process dies. If a handler fails, the event is redelivered after a backoff,
-/// and other events do not wait for it. After the last retry the event becomes a dead letter in the
-/// outbox. The [settings](crate::messages::MessageBusSettings) set the retry limit and the backoff.
+/// and only events with the same ordering key wait for it. After the last retry, by default after
+/// 32 to 64 minutes, the event becomes a dead letter in the outbox. The
+/// [settings](crate::messages::MessageBusSettings) set the retry limit and the backoff.
 ///
 /// An event that [crashes the process](super::Relay#crashes) also becomes a dead letter. A slow
 /// handler delays no other ordering key, until such handlers have reached the limit

@@ -53,10 +53,10 @@ pub enum Failure {
         /// The error that has caused the failure.
         source: Option<Arc<dyn Error + Send + Sync>>,
     },
-    /// The database or the broker cannot be reached. The message is redelivered after a backoff,
-    /// and this does not count as a failure. But the message may cause the outage itself. So if
-    /// five outages happen while a [`Consumer`](super::Consumer) handles the same message, they
-    /// count as one failure.
+    /// The database or the broker cannot be reached. The message is retried within about a second,
+    /// and this does not count as a failure. But if the handler of a [`Consumer`](super::Consumer)
+    /// returns an outage, the message may be its cause. So every fifth outage of this message
+    /// counts as a temporary failure.
     #[non_exhaustive]
     Outage {
         /// What went wrong.
@@ -83,7 +83,13 @@ impl Failure {
         }
     }
 
-    /// Returns an [outage](Self::Outage), which is retried without counting against the message.
+    /// Returns an [outage](Self::Outage). A [`Publisher`](super::Publisher) reports with it that
+    /// its broker is down, and the events then wait in the outbox without a limit.
+    ///
+    /// From a handler, an outage does not prevent a dead letter. The handler runs again within
+    /// about a second, and every fifth outage uses up a retry. So if a handler calls a service that
+    /// is down, return its error with `?`. To outlast a longer outage, raise the
+    /// [`retry_limit`](super::MessageBusSettings::retry_limit).
     pub fn outage(reason: impl Into<String>) -> Self {
         Self::Outage {
             reason: reason.into(),

@@ -24,13 +24,18 @@ settings! {
 
         /// How many times a message is redelivered if its handler fails. After that the message
         /// becomes a dead letter, with the reason.
-        retry_limit: u32 = 5, 0..=20;
+        ///
+        /// With the default backoffs, the default retries take 32 to 64 minutes. So a message
+        /// outlasts an outage of half an hour in a service that its handler calls. A consumer that
+        /// [keeps the order](crate::guide::messages#message-ordering) gives up within 20 minutes.
+        retry_limit: u32 = 20, 0..=100;
 
-        /// The backoff before the first retry. It doubles with each retry.
+        /// The backoff before the first retry. It doubles with each retry. Jitter shortens each
+        /// backoff by up to a half.
         min_backoff: Duration = SECOND, MILLISECOND..=HOUR;
 
         /// The maximum backoff. It must be at least `min_backoff`.
-        max_backoff: Duration = 30 * SECOND, MILLISECOND..=24 * HOUR;
+        max_backoff: Duration = 5 * MINUTE, MILLISECOND..=24 * HOUR;
 
         /// How long a message is redelivered if there is no handler for it. After that the message
         /// becomes a dead letter, with the reason. These deliveries do not count towards the
@@ -38,7 +43,7 @@ settings! {
         ///
         /// During a deployment old and new replicas share their messages, and only the new ones
         /// have a handler for a new type of event. So this time must be longer than a deployment
-        /// takes.
+        /// takes. A consumer that keeps the order waits for at most 20 minutes.
         unhandled_timeout: Duration = HOUR, Duration::ZERO..=7 * 24 * HOUR;
 
         /// How many messages are handled at the same time. Each of them uses a connection of the

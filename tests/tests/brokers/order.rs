@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use idempotent_tests::wait::eventually;
-use tokio::time::sleep;
+use idempotent_tests::{log::Log, wait::eventually};
+use tokio::time::{self, sleep};
 
 use crate::{
     broker::{Broker, Running, Source as _, assert_rejected},
+    nats::TestStream,
     payments::{Paid, Payments, paid, settings},
+    rabbitmq::TestExchange,
 };
 
 on_each_broker! {
@@ -67,6 +69,38 @@ async fn the_order_is_kept_when_a_replica_stops_with_a_failing_message<B: Broker
     payments.until_handled(2).await;
     second.end().await;
     assert_eq!(payments.history().await, ["0", "1"]);
+}
+
+/// Only a runtime with one thread can advance its clock.
+#[tokio::test]
+async fn no_retry_begins_later_than_20_minutes_after_the_delivery() {
+    Box::pin(assert_three_attempts::<TestExchange>()).await;
+    Box::pin(assert_three_attempts::<TestStream>()).await;
+}
+
+/// The attempts begin after 0, 9 and 18 minutes. Each backoff is between 4 and 8 minutes.
+async fn assert_three_attempts<B: Broker>() {
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    let backoff = Duration::from_mins(8);
+    let settings = settings(1).min_backoff(backoff).max_backoff(backoff);
+    let consumer = payments.consumer("billing", settings).await;
+    let running = Running::start(broker.source("billing").in_order(), consumer);
+    broker.publish("0", r#"{"item": "0", "fails": 9}"#).await;
+    broker.publish("1", &paid("1")).await;
+    for failures in 1..=2 {
+        eventually("the backoff begins", async || {
+            log.with("is delivered again in").len() == failures
+        })
+        .await;
+        time::pause();
+        time::advance(Duration::from_mins(9)).await;
+        time::resume();
+    }
+    let dead = broker.dead_letter().await;
+    assert_eq!(dead.headers["x-idempotent-attempts"], "3");
+    payments.until_handled(1).await;
+    running.end().await;
 }
 
 async fn an_existing_queue_that_does_not_keep_the_order_is_rejected<B: Broker>() {

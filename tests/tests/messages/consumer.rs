@@ -274,7 +274,10 @@ async fn pauses_grow_until_the_message_is_a_dead_letter() {
         Failure::temporary(String::new()),
         Failure::outage(String::new()),
     );
-    for longest in [1, 2, 4, 8, 16] {
+    let longest_pauses = [&[1, 2, 4, 8, 16, 32, 64, 128, 256][..], &[300; 11]].concat();
+    // Even the shortest pauses outlast an outage of half an hour.
+    assert!(longest_pauses.iter().sum::<u64>() / 2 >= 30 * 60);
+    for longest in longest_pauses {
         assert!(
             billing.count_failure(&mut message, &outage).is_some(),
             "an outage is no failure"

@@ -44,7 +44,7 @@ async fn settings_can_be_read_from_a_file() {
 #[tokio::test]
 async fn one_error_names_every_wrong_value() {
     let file = r#"{
-        "enable_inbox": "perhaps", "retry_limit": 21, "min_backoff": "5", "max_backoff": "10ms",
+        "enable_inbox": "perhaps", "retry_limit": 101, "min_backoff": "5", "max_backoff": "10ms",
         "unhandled_timeout": "8d",
         "prefetch": 0, "endpoint_prefix": "a b"
     }"#;

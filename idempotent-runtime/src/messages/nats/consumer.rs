@@ -181,7 +181,8 @@ impl Nats {
     }
 
     /// Handles one message at a time across all replicas, in the order of the stream. Later
-    /// messages wait for a failed one until it succeeds or is a dead letter. Default: no order.
+    /// messages wait for a failed one until it succeeds or is a dead letter. No retry begins later
+    /// than 20 minutes after the delivery. Default: no order.
     /// [The guide](crate::guide::messages#message-ordering) has the details.
     ///
     /// This needs a single [binding](Self::bind), such as `.bind("events", "order.>")`. Its durable

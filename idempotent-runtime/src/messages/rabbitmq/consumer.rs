@@ -25,7 +25,7 @@ use super::{
     publisher::RabbitPublisher,
     topology::{
         Binding, QueueType, dead_letter_queue, declare_and_bind, declare_failure_queues,
-        retry_queue, setup_failure, unhandled_queue,
+        retry_queue, retry_queue_number, setup_failure, unhandled_queue,
     },
 };
 use crate::{
@@ -101,6 +101,7 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 /// * **The handler fails:** the message is redelivered with exponential backoff, and other
 ///   messages do not wait for it. After the
 ///   [`retry_limit`](crate::messages::MessageBusSettings::retry_limit) it becomes a dead letter.
+///   Similar backoffs share a retry queue, so a message can wait as long as the longest of them.
 /// * **No retry can help:** the handler fails with [`Failure::Permanent`], the body cannot be read,
 ///   or the message has no [id](Self::message_id). The message becomes a dead letter immediately.
 /// * **The database cannot be reached:** the message waits, and this does not count as a failure.
@@ -197,7 +198,8 @@ impl RabbitMq {
     }
 
     /// Handles one message at a time across all replicas, in the order of the queue. Later messages
-    /// wait for a failed one until it succeeds or is a dead letter. Default: no order.
+    /// wait for a failed one until it succeeds or is a dead letter. No retry begins later than 20
+    /// minutes after the delivery. Default: no order.
     /// [The guide](crate::guide::messages#message-ordering) has the details.
     ///
     /// The queue is created as a quorum queue with a single active consumer. RabbitMQ cannot add
@@ -571,6 +573,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         mut failed: FailedDelivery,
     ) {
         let queue = &*self.rabbit.queue;
+        let settings = &self.dispatcher.consumer.settings;
         let is_handled = self
             .dispatcher
             .consumer
@@ -581,7 +584,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             let other_queue = match failed.backoff {
                 None => dead_letter_queue(queue),
                 Some(_) if !is_handled || message.failures == 0 => unhandled_queue(queue),
-                Some(_) => retry_queue(queue, message.failures),
+                Some(_) => retry_queue(queue, retry_queue_number(settings, message.failures)),
             };
             let copy = received.copy(&other_queue, &failed);
             let moved = self.publisher.send(&[copy]).await;
@@ -613,7 +616,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                         && let Ok(connection) = self.publisher.connection().await
                     {
                         let queue_type = self.rabbit.queue_type;
-                        let retries = self.dispatcher.consumer.settings.retry_limit;
+                        let retries = settings.retry_limit;
                         drop(declare_failure_queues(&connection, queue, queue_type, retries).await);
                     }
                     last_error = Some(error);

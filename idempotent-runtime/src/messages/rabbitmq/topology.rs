@@ -12,10 +12,18 @@ use lapin::{
 };
 
 use super::message::text;
-use crate::messages::{
-    broker::{DELIVERY_LIMIT, Order},
-    outcome::{Failure, Outcome},
+use crate::{
+    clock,
+    messages::{
+        broker::{DELIVERY_LIMIT, Order},
+        outcome::{Failure, Outcome},
+    },
+    settings::MessageBusSettings,
 };
+
+/// This number must not grow. A user without the permission `configure` cannot create more queues,
+/// so its consumer would no longer start.
+const MAX_RETRY_QUEUES: u32 = 5;
 
 /// A queue with one of these properties loses its messages while no consumer runs. RabbitMQ deletes
 /// such a queue. A stream delivers only the messages that arrive after the subscription.
@@ -59,14 +67,23 @@ pub(super) fn dead_letter_queue(queue: &str) -> String {
     format!("{queue}.dead")
 }
 
-/// The name of the retry queue for messages that have failed this many times. A message waits there
-/// until its backoff has ended.
+/// The name of a queue in which failed messages wait until their backoff has ended.
+pub(super) fn retry_queue(queue: &str, number: u32) -> String {
+    format!("{queue}.retry.{number}")
+}
+
+/// The number of the retry queue for a message that has failed this many times.
 ///
-/// There is a retry queue for each number of failures, because RabbitMQ only checks whether the
-/// backoff of the first message in a queue has ended. In a single queue, a message with a short
-/// backoff would wait behind a message with a long backoff.
-pub(super) fn retry_queue(queue: &str, failures: u32) -> String {
-    format!("{queue}.retry.{failures}")
+/// RabbitMQ only checks whether the backoff of the first message in a queue has ended. In a single
+/// queue, a message with a short backoff would wait behind a message with a long backoff. So only
+/// similar backoffs share a queue.
+pub(super) fn retry_queue_number(settings: &MessageBusSettings, failures: u32) -> u32 {
+    let (min, max) = (settings.min_backoff, settings.max_backoff);
+    let distinct_backoffs = (1..=settings.retry_limit)
+        .find(|retry| clock::backoff_without_jitter(min, max, *retry) == max)
+        .unwrap_or(settings.retry_limit);
+    let backoffs_per_queue = distinct_backoffs.div_ceil(MAX_RETRY_QUEUES).max(1);
+    failures.div_ceil(backoffs_per_queue).min(MAX_RETRY_QUEUES)
 }
 
 /// The name of the queue for messages that have no handler in this process, or that were delivered
@@ -160,7 +177,8 @@ pub(super) async fn declare_failure_queues(
     check_properties(&declared.map_err(setup_failure)?)?;
     // A classic queue would lose a message that expires while its next queue is missing.
     let arguments = arguments(QueueType::Quorum, Some(queue), None);
-    let retries = (1..=retries).map(|failures| retry_queue(queue, failures));
+    let numbers = 1..=retries.min(MAX_RETRY_QUEUES);
+    let retries = numbers.map(|number| retry_queue(queue, number));
     for waiting in retries.chain([unhandled_queue(queue)]) {
         let declared = declare_queue(connection, &waiting, &arguments).await;
         if let Declared::Different { reason } = declared.map_err(setup_failure)? {

@@ -87,6 +87,28 @@ async fn the_routing_key_names_the_event_if_the_type_is_unknown() {
     running.end().await;
 }
 
+/// A message waits behind the first one of its retry queue. The backoffs here are 60 times as long
+/// as the default ones, so that the messages stay in these queues.
+#[tokio::test]
+async fn only_similar_backoffs_share_a_retry_queue() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let settings = MessageBusSettings::default()
+        .min_backoff(Duration::from_mins(1))
+        .max_backoff(Duration::from_hours(5));
+    let consumer = payments.consumer("billing", settings).await;
+    let running = Running::start(exchange.source("billing"), consumer);
+    for failures in 0..20 {
+        let failed = headers([("x-idempotent-attempts", text(&failures.to_string()))]);
+        let failed = failed.with_message_id(failures.to_string().into());
+        exchange.publish_with(failed, r#"{"fails": 99}"#).await;
+    }
+    for (number, messages) in [(1, 2), (2, 2), (3, 2), (4, 2), (5, 12)] {
+        let queue = format!("billing.retry.{number}");
+        eventually(&queue, async || exchange.len(&queue).await == Some(messages)).await;
+    }
+    running.end().await;
+}
+
 /// There is no space for the header that counts the failures.
 #[tokio::test]
 async fn a_message_whose_headers_are_full_is_a_dead_letter_without_them() {

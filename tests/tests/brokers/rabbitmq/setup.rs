@@ -1,6 +1,8 @@
 //! Users, limits and queues that an operator has set up.
 
-use idempotent_runtime::messages::RabbitMq;
+use std::time::Duration;
+
+use idempotent_runtime::messages::{MessageBusSettings, RabbitMq};
 use idempotent_tests::{log::Log, wait::eventually};
 use lapin::{
     options::{BasicGetOptions, BasicRejectOptions, QueueDeclareOptions},
@@ -75,6 +77,25 @@ async fn a_user_who_cannot_create_queues_needs_all_of_them() {
     exchange.delete("billing.retry.2").await;
     let parts = ["billing.retry.2", "permission"];
     assert_rejected(exchange.source_at(&user, "billing"), &parts).await;
+}
+
+/// The operator has created the queues for five retries, which was the default of earlier versions.
+#[tokio::test]
+async fn more_retries_need_no_further_queues() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1).retry_limit(5)).await;
+    exchange.create_queues("billing", consumer).await;
+    let server = exchange.server.clone().unwrap();
+    let user = server.url_with_permissions("patient", ["^$", ".*", ".*"]);
+    let moment = Duration::from_millis(1);
+    let settings = MessageBusSettings::default().min_backoff(moment);
+    let consumer = payments.consumer("billing", settings.max_backoff(moment)).await;
+    let running = Running::start(exchange.source_at(&user, "billing"), consumer);
+    exchange
+        .publish("one", r#"{"item": "tea", "fails": 20}"#)
+        .await;
+    payments.until_handled(1).await;
+    running.end().await;
 }
 
 /// For example, the directory of users is down, or a restarted broker has no users yet.
