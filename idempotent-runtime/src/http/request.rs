@@ -1,6 +1,6 @@
 //! What identifies a request with an idempotency key: its storage key and its fingerprint.
 
-use std::{mem, sync::Arc};
+use std::{fmt::Display, mem, sync::Arc};
 
 use axum::{
     extract::MatchedPath,
@@ -120,12 +120,34 @@ impl KeyedRequest {
     }
 
     /// Sets the key from the option `key`. Fails if the key is malformed.
-    pub(super) fn set_key(&mut self, key: ParsedKey) -> Result<(), Response> {
-        let key = key
-            .map_err(|error| Problem::ArgumentKeyMalformed(&error).response(Some(&self.runtime)))?;
+    pub(super) fn set_key(
+        &mut self,
+        options: &Options<'_>,
+        key: ParsedKey,
+    ) -> Result<(), Response> {
+        let key = key.map_err(|error| {
+            self.reject_key(options, Problem::ArgumentKeyMalformed(&error), &error)
+        })?;
         self.scope
             .push_key(Part::ArgumentKey, key.as_str().as_bytes());
         Ok(())
+    }
+
+    /// Returns the response to a missing or invalid key. With the option `key`, also logs the
+    /// reason, because the sender of a webhook reads no response and cannot change its ids.
+    pub(super) fn reject_key(
+        &self,
+        options: &Options<'_>,
+        problem: Problem<'_>,
+        reason: impl Display,
+    ) -> Response {
+        if self.key_source == KeySource::Argument {
+            let reason = reason.to_string();
+            let warning = Warning::ArgumentKeyRejected { reason };
+            let warnings = &self.runtime.warnings;
+            warnings.log_once(options.handler_id(), &warning);
+        }
+        problem.response(Some(&self.runtime))
     }
 
     /// Compares retries by the values of the option `compare`, instead of the body.
@@ -143,7 +165,8 @@ impl KeyedRequest {
     ) -> Result<(), Response> {
         if options.shared_scope {
             if !key::is_random_uuid(self.scope.key()) {
-                return Err(Problem::KeyGuessable.response(Some(&self.runtime)));
+                let reason = "the key is not a random UUID, which `shared_scope` requires";
+                return Err(self.reject_key(options, Problem::KeyGuessable, reason));
             }
             self.scope.set_shared();
             return Ok(());

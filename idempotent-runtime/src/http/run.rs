@@ -284,12 +284,13 @@ impl Key {
             }
             Self::Present(mut keyed) => {
                 if let Some(key) = argument {
-                    keyed.set_key(key)?;
+                    keyed.set_key(options, key)?;
                     keyed.set_compared(compared.unwrap_or_default());
                     return Ok(Some(keyed));
                 }
                 if is_required(Some(&keyed.runtime)) {
-                    return Err(Problem::ArgumentKeyMissing.response(Some(&keyed.runtime)));
+                    let reason = "the key is missing, although it is required";
+                    return Err(keyed.reject_key(options, Problem::ArgumentKeyMissing, reason));
                 }
                 // A sender may check the address of its webhook with a GET, which is no event.
                 if !keyed.has_safe_method {

@@ -18,13 +18,17 @@ pub(crate) struct HandlerId {
     pub(crate) location: &'static Location<'static>,
 }
 
-/// A mistake that costs the protection of a handler. A warning never contains the value of a header
-/// or a subject.
+/// A mistake that costs the protection of a handler, or its requests. A warning never contains the
+/// value of a header, a key or a subject.
 pub(crate) enum Warning {
     ErrorWithoutStatus,
     ServerErrorCommitted,
     SubjectIgnored,
     ArgumentKeyMissing,
+    /// The reason is a clause, such as "the idempotency key is blank".
+    ArgumentKeyRejected {
+        reason: String,
+    },
     OtherKeyHeader {
         sent: HeaderName,
         expected: HeaderName,
@@ -53,6 +57,12 @@ impl fmt::Display for Warning {
                 "the option `key` has found no key in a request, so the handler runs for each \
                  delivery of this request: check the expression, such as the name of its header. \
                  Unless the key is optional, add the option `required` to reject such requests",
+            ),
+            Self::ArgumentKeyRejected { reason } => write!(
+                f,
+                "the option `key` has found no valid key in a request, so each delivery of this \
+                 request gets a 400: check the expression. If the sender's ids are too long or not \
+                 ASCII, use their digest as the key. In this request, {reason}"
             ),
             Self::OtherKeyHeader { sent, expected } => write!(
                 f,

@@ -29,6 +29,12 @@ async fn for_guests() {}
 #[idempotent(key = headers.get("x-delivery"), subject = "sender")]
 async fn webhook(headers: HeaderMap) {}
 
+#[idempotent(key = headers.get("x-delivery"), subject = "sender", required)]
+async fn strict_webhook(headers: HeaderMap) {}
+
+#[idempotent(key = headers.get("x-delivery"), shared_scope)]
+async fn guest_form(headers: HeaderMap) {}
+
 struct Orders;
 struct Refunds;
 
@@ -52,6 +58,8 @@ fn app(runtime: IdempotencyRuntime) -> Router {
         .route("/subject", post(with_subject))
         .route("/guests", post(for_guests))
         .route("/webhook", post(webhook).get(webhook))
+        .route("/strict-webhook", post(strict_webhook))
+        .route("/guest-form", post(guest_form))
         .route("/layer", layered)
         .layer(Extension(runtime))
 }
@@ -125,6 +133,37 @@ async fn a_delivery_without_its_key_is_logged() {
     assert_eq!(wrong.len(), 1, "{wrong:?}");
     assert!(wrong[0].contains("the option `key`"), "{wrong:?}");
     assert!(wrong[0].contains("`required`"), "{wrong:?}");
+}
+
+#[tokio::test]
+async fn a_rejected_value_of_key_is_logged_once_without_the_value() {
+    let too_long = "secret".repeat(43);
+    for (path, header, reason) in [
+        ("/webhook", ("x-delivery", "secret\tid"), "printable"),
+        ("/webhook", ("x-delivery", &too_long), "over 255"),
+        ("/webhook", ("x-delivery", " "), "blank"),
+        ("/strict-webhook", ("x-id", "secret"), "missing"),
+        ("/guest-form", ("x-delivery", "secret"), "UUID"),
+    ] {
+        let (log, _guard) = Log::begin();
+        let app = app_with(Caller::subject());
+        for _ in 0..2 {
+            send(&app, request(path, &[header])).await.assert_fresh(400);
+        }
+        let [warning] = log.with("WARN").try_into().unwrap();
+        assert!(warning.contains("the option `key`"), "{warning}");
+        assert!(warning.contains(reason), "{warning}");
+        assert_eq!(log.with("secret"), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_rejected_header_is_left_to_its_client() {
+    let (log, _guard) = Log::begin();
+    let guessable = request("/guests", &[("idempotency-key", "order-1")]);
+    let app = app_with(Caller::subject());
+    send(&app, guessable).await.assert_fresh(400);
+    assert_eq!(log.with("WARN"), [""; 0]);
 }
 
 #[tokio::test]
