@@ -4,7 +4,7 @@ use axum::BoxError;
 
 use crate::{
     engine::Rejection,
-    journal::{FailureReport, ParkReason},
+    journal::{FailureReport, ParkReason, StepKind},
 };
 
 /// Why a [step](super::Steps) has no result. Return it with `?`, and the library tries again later.
@@ -80,6 +80,8 @@ pub(crate) struct AttemptFailure {
     pub(crate) kind: FailureKind,
     /// For the log and for operators.
     pub(crate) message: String,
+    /// The kind of the step that has caused the failure, if any.
+    pub(super) step: Option<StepKind>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +99,7 @@ impl AttemptFailure {
         Self {
             kind,
             message: message.into(),
+            step: None,
         }
     }
 

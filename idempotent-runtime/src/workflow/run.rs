@@ -17,7 +17,7 @@ use crate::{
     clock::{self, UnixMillis},
     engine::{Lease, Request, read_body, recorded_headers},
     error::{panic_message, with_sources},
-    journal::StoredWorkflow,
+    journal::{StepKind, StoredWorkflow},
     protocol::remove_own_headers,
     record::Record,
     settings::Settings,
@@ -206,8 +206,13 @@ impl Steps {
         &mut self,
         returned: Result<Response, BoxError>,
     ) -> Result<Response, AttemptFailure> {
-        let step_failure =
-            |kind, message| Err(AttemptFailure::new(FailureKind::Step(kind), message));
+        let step_failure = |kind, message| {
+            Err(AttemptFailure {
+                kind: FailureKind::Step(kind),
+                message,
+                step: self.unfinished.as_ref().map(|step| step.kind),
+            })
+        };
         if let Some((kind, message)) = self.failure.take() {
             return step_failure(kind, message);
         }
@@ -275,7 +280,7 @@ fn report_failure(
     failure: &AttemptFailure,
 ) {
     use FailureKind::{Panic, Step};
-    use StepErrorKind::{InvalidResult, Misuse, ShuttingDown, Waiting};
+    use StepErrorKind::{Failed, InvalidResult, Misuse, ShuttingDown, Waiting};
 
     let outcome = match failure.kind {
         Step(Waiting) => "waiting",
@@ -301,6 +306,17 @@ fn report_failure(
                 workflow,
                 reference,
                 "an attempt of a workflow has failed: {error}"
+            );
+        }
+        Step(Failed) if failure.step == Some(StepKind::Call) => {
+            tracing::warn!(
+                %key,
+                workflow,
+                reference,
+                "an attempt of a workflow has failed: {error}. An error never ends a workflow. If \
+                 the provider refuses this call for good, end the call with `no_effect_if` and \
+                 `or_result`. Use them only for errors that prove that nothing has happened, and \
+                 never end a refund in this way"
             );
         }
         _ => {

@@ -11,6 +11,7 @@
 mod settings;
 mod consumer;
 mod inbox;
+mod batch;
 mod outbox;
 mod table_names;
 mod relay;

@@ -10,6 +10,7 @@ mod write_ahead;
 mod results;
 mod ownership;
 mod fallbacks;
+mod payout;
 mod call_safety;
 mod skipping;
 mod provider_keys;
@@ -112,6 +113,7 @@ stores! {
         fallbacks::no_fallback_follows_a_try_in_doubt,
         fallbacks::a_fallback_is_only_for_the_errors_of_its_own_condition,
         fallbacks::a_retry_does_not_ship_on_a_refunded_charge,
+        fallbacks::only_the_warning_of_a_failed_call_says_how_to_end_it,
         fallbacks::no_other_step_starts_after_an_error,
         fallbacks::no_other_step_starts_after_a_step_was_dropped,
         fallbacks::no_response_is_final_after_a_step_was_dropped,

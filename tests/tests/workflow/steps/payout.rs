@@ -1,0 +1,120 @@
+//! The guide's recipe for a call to a bank that has no idempotency keys.
+
+use std::sync::Arc;
+
+use axum::{BoxError, Extension, Router, http::StatusCode, routing::post};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, Settings, idempotent,
+    workflow::{CallSafety, Steps, Workflow},
+};
+use idempotent_tests::http::{keyed, send};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+
+struct Bank {
+    http: reqwest::Client,
+    url: String,
+}
+
+// A handler with the option `workflow` returns this value.
+#[derive(Serialize, Deserialize)]
+struct Payout {
+    user: u64,
+    cents: u64,
+}
+
+/// The bank's confirmation. An answer without an id is an error.
+#[derive(Serialize, Deserialize)]
+struct Wire {
+    id: String,
+}
+
+impl Workflow for Payout {
+    const NAME: &str = "payout";
+    type State = Bank;
+    type Response = StatusCode;
+
+    async fn run(self, bank: &Bank, steps: &mut Steps) -> Result<StatusCode, BoxError> {
+        let send = async |_key| {
+            let request = bank.http.post(&bank.url).json(&self);
+            let response = request.send().await?.error_for_status()?;
+            response.json::<Wire>().await.map(Some)
+        };
+        let wire = steps
+            .call("wire", &self, CallSafety::AtMostOnce, send)
+            // The bank has refused this payout for good, so the call ends with a result.
+            .no_effect_if(|error| has_status(error, &[400, 422]))
+            .or_result(None)
+            // The bank has wired nothing, and the call is tried again later.
+            .no_effect_if(|error| error.is_connect() || has_status(error, &[401, 403, 429]))
+            .await?;
+        match wire {
+            Some(_) => Ok(StatusCode::CREATED),
+            // If an earlier step has reserved the money, free it here in another step.
+            None => Ok(StatusCode::PAYMENT_REQUIRED),
+        }
+    }
+}
+
+fn has_status(error: &reqwest::Error, statuses: &[u16]) -> bool {
+    let status = error.status();
+    status.is_some_and(|status| statuses.contains(&status.as_u16()))
+}
+
+fn http_client() -> reqwest::Result<reqwest::Client> {
+    reqwest::Client::builder()
+        .redirect(reqwest::redirect::Policy::none())
+        .retry(reqwest::retry::never())
+        .build()
+}
+
+#[idempotent(workflow)]
+async fn pay_out() -> Payout {
+    Payout { user: 1, cents: 5 }
+}
+
+/// Sends one request three times. The bank gives these answers, and must get no further request.
+async fn statuses_if_the_bank_answers(answers: &[u16]) -> Vec<StatusCode> {
+    let answers = Arc::new(Mutex::new(answers.to_vec()));
+    let left = Arc::clone(&answers);
+    let wire = async move || {
+        let status = StatusCode::from_u16(left.lock().remove(0)).unwrap();
+        (status, r#"{"id": "wire-1"}"#)
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let bank = Bank {
+        http: http_client().unwrap(),
+        url: format!("http://{}", listener.local_addr().unwrap()),
+    };
+    tokio::spawn(axum::serve(listener, Router::new().route("/", post(wire))).into_future());
+
+    let without_worker = Settings::default().workflows(|workflows| workflows.worker_concurrency(0));
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(without_worker);
+    let runtime = runtime.workflow::<Payout>(bank).build().unwrap();
+    let app = Router::new().route("/", post(pay_out));
+    let app = app.layer(Extension(runtime));
+    let mut statuses = Vec::new();
+    for _ in 0..3 {
+        statuses.push(send(&app, keyed("/", "k", "")).await.status);
+    }
+    assert_eq!(*answers.lock(), [0; 0]);
+    statuses
+}
+
+#[tokio::test]
+async fn a_payout_ends_after_a_refusal() {
+    assert_eq!(statuses_if_the_bank_answers(&[400]).await, [402; 3]);
+    let after_a_retry = statuses_if_the_bank_answers(&[429, 422]).await;
+    assert_eq!(after_a_retry, [502, 402, 402]);
+}
+
+#[tokio::test]
+async fn a_payout_is_sent_again_only_if_the_bank_has_wired_nothing() {
+    let busy = statuses_if_the_bank_answers(&[429, 201]).await;
+    assert_eq!(busy, [502, 201, 201]);
+    for unclear in [409, 500] {
+        let statuses = statuses_if_the_bank_answers(&[unclear]).await;
+        assert_eq!(statuses, [502, 409, 409]);
+    }
+}
