@@ -266,6 +266,9 @@ pub trait ResponseExt: Sealed {
     /// False if a later retry with the same key can still succeed. Either the client gave up before
     /// it got a final response, or somebody must first resolve an unfinished request or change the
     /// credentials, the URL or the service: see the [table](crate::client#what-is-retried).
+    ///
+    /// The client cannot tell who has answered. So the 404 of a proxy is final too, although a later
+    /// retry may reach the service. Check this before you delete an [`Intent`](super::Intent).
     fn is_final(&self) -> bool;
 
     /// How many times the request was sent.

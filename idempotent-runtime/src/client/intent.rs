@@ -39,6 +39,11 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// 3. **Delete** it when the response is [final](super::ResponseExt::is_final) and stored. After
 ///    an error, keep the intent and send it again later.
 ///
+/// A proxy can answer with a 403 or a 404 for a few seconds, for example during a deployment. Such
+/// a response counts as final, although the service has never seen the request. So delete an intent
+/// only after a success, or after an error whose body shows that it comes from the service. Keep
+/// the others, and send them again later or let a person look at them.
+///
 /// When your process starts, it must send all stored intents. The
 /// [deadline](super::Retry::deadline) must be longer than the [timeout](super::Retry::timeout),
 /// because the server may still work on an attempt of the earlier process. The key is the same as

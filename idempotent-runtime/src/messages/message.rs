@@ -58,9 +58,11 @@ pub struct Message {
     pub headers: Vec<(String, String)>,
     /// See [`ordered_by`](Self::ordered_by).
     pub ordering_key: Option<String>,
-    /// What the event reports, such as `order-17-placed`: see [`Event::fact`]. The inbox skips a
-    /// second message with the same fact. A [`Consumer`](super::Consumer) reads the fact from the
-    /// event, so it is not sent to a broker.
+    /// What the event reports, such as `order-17-placed`. If you pass the message to an
+    /// [`Inbox`](super::Inbox) yourself, the inbox skips a second message with the same fact.
+    ///
+    /// **Setting this field in a producer has no effect.** It is neither stored in the outbox nor
+    /// sent to a broker. A [`Consumer`](super::Consumer) gets the fact only from [`Event::fact`].
     pub fact: Option<String>,
     /// How often the relay could not publish this message, or the consumer could not handle it.
     pub(super) failures: u32,

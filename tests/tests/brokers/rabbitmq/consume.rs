@@ -104,7 +104,10 @@ async fn only_similar_backoffs_share_a_retry_queue() {
     }
     for (number, messages) in [(1, 2), (2, 2), (3, 2), (4, 2), (5, 12)] {
         let queue = format!("billing.retry.{number}");
-        eventually(&queue, async || exchange.len(&queue).await == Some(messages)).await;
+        eventually(&queue, async || {
+            exchange.len(&queue).await == Some(messages)
+        })
+        .await;
     }
     running.end().await;
 }

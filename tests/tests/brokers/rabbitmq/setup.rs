@@ -83,13 +83,17 @@ async fn a_user_who_cannot_create_queues_needs_all_of_them() {
 #[tokio::test]
 async fn more_retries_need_no_further_queues() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
-    let consumer = payments.consumer("billing", settings(1).retry_limit(5)).await;
+    let consumer = payments
+        .consumer("billing", settings(1).retry_limit(5))
+        .await;
     exchange.create_queues("billing", consumer).await;
     let server = exchange.server.clone().unwrap();
     let user = server.url_with_permissions("patient", ["^$", ".*", ".*"]);
     let moment = Duration::from_millis(1);
     let settings = MessageBusSettings::default().min_backoff(moment);
-    let consumer = payments.consumer("billing", settings.max_backoff(moment)).await;
+    let consumer = payments
+        .consumer("billing", settings.max_backoff(moment))
+        .await;
     let running = Running::start(exchange.source_at(&user, "billing"), consumer);
     exchange
         .publish("one", r#"{"item": "tea", "fails": 20}"#)
