@@ -93,18 +93,6 @@ jobs:
           rustup toolchain install "$version" --profile minimal
           cargo "+$version" check --locked -p idempotent-runtime --all-features
 
-  minimal-versions:
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v5
-      - run: rustup toolchain install stable nightly --profile minimal
-      - name: Check with the oldest version that each direct dependency may have
-        run: |
-          sed -i -e '/^default-members/d' -e '/^members = /,/^]/c members = ["idempotent-macros", "idempotent-runtime"]' Cargo.toml
-          rm Cargo.lock
-          cargo +nightly update -Z direct-minimal-versions
-          cargo +stable check --locked -p idempotent-runtime --all-features
-
   external-types:
     runs-on: ubuntu-24.04
     env:

@@ -28,5 +28,5 @@ jobs:
       # On a slow machine, a survivor can look like a mutant that hangs.
       - name: List the survivors and the timeouts
         if: ${{ !cancelled() }}
-        run: grep . missed.txt timeout.txt | sed 's/.*/- `&`/' >>"$GITHUB_STEP_SUMMARY"
+        run: grep . missed.txt timeout.txt | sed "s/.*/- \`&\`/" >>"$GITHUB_STEP_SUMMARY"
         working-directory: mutants.out

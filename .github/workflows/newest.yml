@@ -58,3 +58,17 @@ jobs:
       # Transactions use a part of `sqlx-core` that is exempt from semver. The tests start their own servers.
       - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends postgresql
       - run: cargo test --workspace --all-features --no-fail-fast --test transaction --test orm --test messages
+
+  # A new version of another crate can require more than the minimum of one of our dependencies.
+  minimal-versions:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install stable nightly --profile minimal
+      - name: Check with the oldest version that each direct dependency may have
+        run: |
+          sed -i -e '/^default-members/d' -e '/^members = /,/^]/c members = ["idempotent-macros", "idempotent-runtime"]' Cargo.toml
+          rm Cargo.lock
+          cargo +nightly update -Z direct-minimal-versions
+          cargo +stable check --locked -p idempotent-runtime --all-features
