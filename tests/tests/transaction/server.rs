@@ -1,14 +1,19 @@
 //! Transactions on a PostgreSQL server that crashes, or has other settings.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use axum::{Extension, Router, body::Body, extract::Request, http::StatusCode, routing::post};
-use idempotent_runtime::{Tx, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, Tx, idempotent};
 use idempotent_tests::{
     http::{keyed, send, until},
+    log::Log,
     postgres::{PARTITIONS, PostgresDatabase, PostgresServer},
+    proxy::Proxy,
 };
-use sqlx::Postgres;
+use sqlx::{
+    Postgres,
+    postgres::{PgConnectOptions, PgPoolOptions},
+};
 
 use crate::order_service::{Database, OrderService, order, until_final};
 
@@ -162,4 +167,76 @@ async fn read_only_connections_are_replaced_with_and_without_a_key() {
         assert!(send(&app, request()).await.status.is_server_error());
         send(&app, request()).await.assert_fresh(201);
     }
+}
+
+#[idempotent(transaction, isolation = "serializable")]
+async fn serializable(_tx: Tx<Postgres>) {}
+
+#[idempotent(transaction)]
+async fn default_level(_tx: Tx<Postgres>) {}
+
+#[idempotent]
+async fn plain() {}
+
+/// A hot standby rejects the level `SERIALIZABLE` with another error than a write.
+#[tokio::test]
+async fn connections_to_a_standby_are_replaced_at_the_level_serializable() {
+    let primary = PostgresServer::start();
+    let mut standby = PostgresServer::start();
+    for server in [&primary, &standby] {
+        PostgresStore::migrate(&server.pool(1)).await.unwrap();
+    }
+    let demote = sqlx::raw_sql("COPY (SELECT) TO PROGRAM 'cat > standby.signal'");
+    demote.execute(&standby.pool(1)).await.unwrap();
+    standby.restart();
+
+    let address = |server: &PostgresServer| SocketAddr::from(([127, 0, 0, 1], server.port()));
+    for (key, level, route) in [
+        ("a", "read committed", post(serializable)),
+        ("b", "serializable", post(default_level)),
+        ("c", "serializable", post(plain)),
+    ] {
+        let proxy = Proxy::to(address(&primary));
+        let url = format!("postgres://postgres@{}/postgres", proxy.address());
+        let options: PgConnectOptions = url.parse().unwrap();
+        let options = options.options([("default_transaction_isolation", level)]);
+        let pool = PgPoolOptions::new().max_connections(1);
+        let pool = pool.connect_lazy_with(options);
+        let store = PostgresStore::new(pool.clone(), "tests").await.unwrap();
+        let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
+        let app = Router::new().route("/", route);
+        let app = app.layer(Extension(runtime.build().unwrap()));
+
+        proxy.cut();
+        proxy.redirect(address(&standby));
+        proxy.pass();
+        let (log, _guard) = Log::begin();
+        send(&app, keyed("/", key, "")).await.assert_fresh(503);
+        assert_ne!(log.with("the server is not a replica"), [""; 0], "{key}");
+
+        // The failover has ended, but the pool still has a connection to the standby.
+        drop(pool.acquire().await.unwrap());
+        proxy.redirect(address(&primary));
+        let mut statuses = Vec::new();
+        for _ in 0..5 {
+            statuses.push(send(&app, keyed("/", key, "")).await.status);
+        }
+        assert_eq!(statuses[4], 200, "{key}: {statuses:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_unsupported_feature_of_a_primary_does_not_look_like_a_standby() {
+    let service = OrderService::postgres().await;
+    let Database::Postgres(pool) = &service.database else {
+        panic!("the service is on SQLite")
+    };
+    let reject = "CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN RAISE feature_not_supported; END';
+        CREATE TRIGGER reject BEFORE INSERT ON idempotency_records EXECUTE FUNCTION reject()";
+    sqlx::raw_sql(reject).execute(pool).await.unwrap();
+    let (log, _guard) = Log::begin();
+    service.order("k", "tea", "succeed").await.assert_fresh(503);
+    assert_ne!(log.with("feature_not_supported"), [""; 0]);
+    assert_eq!(log.with("replica"), [""; 0]);
 }

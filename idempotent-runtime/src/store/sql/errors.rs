@@ -23,7 +23,7 @@ pub(crate) enum SqlErrorKind {
     Busy,
     /// Two transactions have written to the same rows. The command can be retried immediately.
     Conflict,
-    /// The database rejects writes, but can still be read.
+    /// The database rejects writes. It can still be read, except at the level `SERIALIZABLE`.
     ReadOnly,
     /// The table is missing, lacks columns, or this user has no access.
     Table,
@@ -42,6 +42,7 @@ impl SqlErrorKind {
             // with an error message. `sqlx` reports only its first byte, an `E`.
             sqlx::Error::Protocol(reason) if reason.contains("SSLRequest: 0x45") => Self::Outage,
             sqlx::Error::PoolTimedOut => Self::NoFreeConnection,
+            sqlx::Error::Database(error) if is_serializable_on_standby(&**error) => Self::ReadOnly,
             sqlx::Error::Database(error) if !has_wrong_values(&**error) => {
                 Self::of_code(&error.code().unwrap_or_default())
             }
@@ -151,7 +152,7 @@ fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
         (SqlErrorKind::Conflict, _) => {
             "After a serialization failure or a deadlock, a retry can succeed"
         }
-        (SqlErrorKind::ReadOnly, Some("25006")) => {
+        (SqlErrorKind::ReadOnly, Some("25006" | "0A000")) => {
             "Check that the server is not a replica, and that `default_transaction_read_only` is \
              off"
         }
@@ -191,6 +192,22 @@ fn has_wrong_values(error: &dyn DatabaseError) -> bool {
     #[cfg(feature = "postgres")]
     if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
         return error.code() == "08P01" && error.routine().is_some();
+    }
+    let _ = error;
+    false
+}
+
+/// True if a hot standby has rejected the level `SERIALIZABLE`, either when it was chosen or as the
+/// default. A primary sends the same code for other reasons, and the message may be translated. So
+/// the C function (`routine`) that has reported the error decides.
+fn is_serializable_on_standby(error: &dyn DatabaseError) -> bool {
+    #[cfg(feature = "postgres")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
+        return error.code() == "0A000"
+            && matches!(
+                error.routine(),
+                Some("call_enum_check_hook" | "GetSerializableTransactionSnapshot")
+            );
     }
     let _ = error;
     false

@@ -461,9 +461,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             // replica. A record or a claim that is stored there still answers this request. Then
             // the connection is closed, so that the next command gets a new one.
             Err(error) if SqlErrorKind::of_source(&error) == SqlErrorKind::ReadOnly => {
-                let rejection = self.find_rejection(&mut connection, key, entry).await?;
+                let rejection = self.find_rejection(&mut connection, key, entry).await;
                 connection.close();
-                rejection.map(Some).ok_or(error)
+                rejection?.map(Some).ok_or(error)
             }
             put => connection.finish(put),
         }

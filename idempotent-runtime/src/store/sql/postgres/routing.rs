@@ -9,7 +9,6 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use scopeguard::guard;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
 use tokio::{
     select,
@@ -30,7 +29,7 @@ use crate::{
         connection_guard::{Acquired, ConnectionGuard},
         driver::{Location, OwnConnections, SqlPool, WritePermit},
         errors::busy,
-        sqlx_internals::close,
+        sqlx_internals::begin_or_close,
         timeout::{COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, within},
     },
 };
@@ -163,11 +162,9 @@ impl SqlPool<Postgres> for PostgresPool {
             check_client = self.checks_clients.get().unwrap_or(&""),
         );
         let begun = supervise(&self.application, || async {
-            let begun = Box::pin(
-                self.application
-                    .begin_with(AssertSqlSafe(statement.as_str())),
-            );
-            guard(begun, close::<Postgres>).as_mut().await
+            // `Box::pin`, because this future is large.
+            let connection = Box::pin(self.application.acquire()).await?;
+            begin_or_close(connection, AssertSqlSafe(statement.as_str())).await
         });
         Ok((self.queue(TRANSACTION_QUEUE_TIMEOUT, begun).await?, None))
     }
