@@ -18,8 +18,9 @@ pub struct RawMessage<'a> {
 }
 
 impl RawMessage<'_> {
-    /// Returns the property `message_id` of RabbitMQ. With NATS, returns the header
-    /// `x-idempotent-id`, or else `Nats-Msg-Id`.
+    /// Returns the property `message_id` of RabbitMQ. With NATS, returns the message id if a
+    /// `NatsPublisher` has published the message, and otherwise the header `Nats-Msg-Id`. The header
+    /// `x-idempotent-id` alone is no id, because another producer may have passed it on.
     #[must_use]
     pub fn id(&self) -> Option<&str> {
         self.id

@@ -17,6 +17,7 @@ use crate::{
 on_each_broker! {
     a_producer_cannot_forge_the_event_type_with_headers
     an_id_header_that_another_producer_has_copied_hides_no_message
+    an_id_header_that_another_producer_has_copied_is_no_id
     one_id_on_two_types_of_event_is_a_dead_letter
     each_consumer_group_handles_a_message_once
     a_message_that_always_fails_does_not_delay_others
@@ -295,6 +296,24 @@ async fn an_id_header_that_another_producer_has_copied_hides_no_message<B: Broke
         broker.send(&message).await;
     }
     payments.until_handled(2).await;
+    running.end().await;
+}
+
+async fn an_id_header_that_another_producer_has_copied_is_no_id<B: Broker>() {
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let source = broker.source("billing").message_id(|message| {
+        let id = message.id().or_else(|| message.header("ce-id"));
+        id.map(str::to_owned)
+    });
+    let running = Running::start(source, consumer);
+    for id in ["one", "two", "three"] {
+        let message = Message::new("", PAID, paid(id)).header("ce-id", id);
+        broker
+            .send(&message.header("x-idempotent-id", "earlier"))
+            .await;
+    }
+    payments.until_handled(3).await;
     running.end().await;
 }
 

@@ -193,8 +193,8 @@ impl Nats {
         self
     }
 
-    /// Sets a function that finds the id of a message. This is needed if the id is neither in the
-    /// header `x-idempotent-id` of a [`NatsPublisher`](super::NatsPublisher) nor in `Nats-Msg-Id`.
+    /// Sets a function that finds the id of a message. This is needed if its producer is not a
+    /// [`NatsPublisher`](super::NatsPublisher), and does not set the header `Nats-Msg-Id`.
     /// The function must return the same id for each delivery of a message, and different ids for
     /// different messages. An id with whitespace around it counts as missing.
     ///

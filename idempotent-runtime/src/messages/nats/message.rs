@@ -82,14 +82,13 @@ fn digest(text: &str) -> String {
     const_hex::encode(Sha256::digest(text).split_at(16).0)
 }
 
-/// Prefers our own header, if it belongs to this message. Another producer may have copied it from
-/// an earlier message, together with the headers of a trace.
+/// Prefers our own header, if `Nats-Msg-Id` shows that it belongs to this message. Another producer
+/// may have copied it from an earlier message, together with the headers of a trace.
 fn id_of(headers: &HeaderMap) -> Option<&str> {
-    let nats_id = headers.get(NATS_MESSAGE_ID).map(HeaderValue::as_str);
+    let nats_id = headers.get(NATS_MESSAGE_ID)?.as_str();
     let own_id = headers.get(ID).map(HeaderValue::as_str);
-    own_id
-        .filter(|id| nats_id.is_none_or(|nats_id| nats_id.starts_with(&digest(id))))
-        .or(nats_id)
+    let own_id = own_id.filter(|id| nats_id.starts_with(&digest(id)));
+    Some(own_id.unwrap_or(nats_id))
 }
 
 /// A message that a stream has delivered.
@@ -109,8 +108,8 @@ impl Received {
         prefix: Option<&str>,
         find_id: &FindId,
     ) -> Self {
-        // Except for the id, the headers of this library count only on a copy. Otherwise the right
-        // to publish one subject would be enough to forge events of any type.
+        // Except for an id that `id_of` accepts, the headers of this library count only on a copy.
+        // Otherwise the right to publish one subject would be enough to forge events of any type.
         let copy_headers = delivery.headers.as_ref().filter(|_| prefix.is_none());
         let prefix = prefix.unwrap_or_default();
         let header = |name: &str| Some(copy_headers?.get(name)?.to_string());
