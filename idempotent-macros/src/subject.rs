@@ -412,5 +412,9 @@ fn names_in_format_string(literal: &str) -> Vec<Ident> {
 
 /// Also accepts a keyword, because `"{type}"` reads the variable `r#type`.
 fn parse_name(word: &str) -> Option<Ident> {
-    Ident::parse_any.parse_str(word).ok()
+    // Rust's lexer would report a compile error for a word such as `o'reilly` or `0x`.
+    let word = word.trim();
+    let is_name = word.starts_with(|c: char| c.is_alphabetic() || c == '_')
+        && !word.contains(|c: char| c.is_ascii() && !c.is_alphanumeric() && c != '_');
+    is_name.then(|| Ident::parse_any.parse_str(word).ok())?
 }

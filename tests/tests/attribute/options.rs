@@ -312,12 +312,18 @@ async fn values_that_use_no_argument_on_purpose() {
     async fn like_an_argument(Json(stripe): Json<Order>) {}
     #[idempotent(subject = "stripe.com", key = event.n)]
     async fn with_a_dot(Json(event): Json<Order>) {}
+    #[idempotent(subject = "o'reilly.com", key = event.n)]
+    async fn with_an_apostrophe(Json(event): Json<Order>) {}
+    #[idempotent(subject = concat!("0x.org", "1e.org", "a#b.org", "m².org", "🦀.rs", "{0b2}"), key = event.n)]
+    async fn with_other_words_that_are_not_rust(Json(event): Json<Order>) {}
     #[idempotent(key = format!("order-{n}"), subject = SENDER)]
     async fn constant(Json(Order { n, .. }): Json<Order>) {}
     for route in [
         post(task_local),
         post(like_an_argument),
         post(with_a_dot),
+        post(with_an_apostrophe),
+        post(with_other_words_that_are_not_rust),
         post(constant),
     ] {
         let router = protected(Router::new().route("/", route));
