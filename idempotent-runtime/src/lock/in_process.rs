@@ -109,10 +109,6 @@ impl DistributedLock for InProcessLock {
         });
         Ok(acquire(self.get(key), wait).await)
     }
-
-    fn is_shared(&self) -> bool {
-        false
-    }
 }
 
 pub(super) async fn acquire(lock: Arc<Mutex<()>>, wait: Duration) -> Option<Box<dyn LockGuard>> {

@@ -80,10 +80,10 @@ pub trait DistributedLock: Send + Sync + 'static {
         wait: Duration,
     ) -> Result<Option<Box<dyn LockGuard>>, StoreError>;
 
-    /// True if all replicas of a service get the same locks. Default: `true`. A
-    /// [`LockedStore`](crate::store::LockedStore) warns at start-up if its lock is not shared.
+    /// True if all replicas of a service get the same locks. Default: `false`, so a
+    /// [`LockedStore`](crate::store::LockedStore) warns at start-up.
     fn is_shared(&self) -> bool {
-        true
+        false
     }
 
     /// Checks whether the lock works again after a failure. A lock with a network connection can

@@ -78,8 +78,4 @@ impl DistributedLock for StripedLock {
         let lock = Arc::clone(&self.stripes[usize::from(stripe)]);
         Ok(acquire(lock, wait).await)
     }
-
-    fn is_shared(&self) -> bool {
-        false
-    }
 }

@@ -1,16 +1,11 @@
 //! The outbox stores an event in the same transaction as the writes that the event reports.
 
-use std::{
-    any::TypeId,
-    fmt,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
 use serde::Serialize;
 use sqlx::{Connection as _, Pool, SqlSafeStr as _, SqlStr};
 use tokio::{runtime::Handle, sync::Notify};
+use tokio_util::task::TaskTracker;
 
 use super::{
     database::{Database, Statement, TIMEOUT, Value, statement, within},
@@ -105,8 +100,8 @@ pub struct Outbox<DB: SqlDatabase> {
     pub(super) namespace: Namespace,
     /// Wakes the [`Relay`](super::Relay) in this process when a message is stored.
     pub(super) stored: Arc<Notify>,
-    /// The type of the publisher, while this process has a relay.
-    pub(super) publisher_type: Arc<Mutex<Weak<TypeId>>>,
+    /// Counts the relays of this outbox and its clones.
+    pub(super) relays: TaskTracker,
     pub(super) max_retry_age: Duration,
     handlers_change_role: bool,
 }
@@ -146,7 +141,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
             database: Arc::new(database),
             namespace,
             stored: Arc::default(),
-            publisher_type: Arc::default(),
+            relays: TaskTracker::new(),
             max_retry_age: Duration::from_hours(6 * 24),
             handlers_change_role: false,
         })
@@ -308,7 +303,7 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             database: Arc::clone(&self.database),
             namespace: self.namespace.clone(),
             stored: Arc::clone(&self.stored),
-            publisher_type: Arc::clone(&self.publisher_type),
+            relays: self.relays.clone(),
             max_retry_age: self.max_retry_age,
             handlers_change_role: self.handlers_change_role,
         }

@@ -1,9 +1,9 @@
 //! The relay reads the messages that the outbox has stored, and publishes them to the broker.
 
-use std::{any::TypeId, convert::Infallible, fmt, mem, sync::Arc, time::Duration};
+use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
 
 use tokio::{select, time::sleep};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 
 use super::{
     database::{Statement, Value, statement},
@@ -91,23 +91,18 @@ pub struct Relay<DB: SqlDatabase> {
     publisher: Arc<dyn Publisher>,
     settings: RelaySettings,
     dead_retention: Duration,
-    _publisher_type: Arc<TypeId>,
+    _counted: TaskTrackerToken,
 }
 
 impl<DB: SqlDatabase> Relay<DB> {
     /// Creates a relay. It publishes nothing until you call [`run`](Self::run).
     #[must_use]
     pub fn new<P: Publisher>(outbox: &Outbox<DB>, publisher: P) -> Self {
-        let publisher_type = Arc::new(TypeId::of::<P>());
-        let other = mem::replace(
-            &mut *outbox.publisher_type.lock(),
-            Arc::downgrade(&publisher_type),
-        );
-        if other.upgrade().is_some_and(|other| other != publisher_type) {
+        let counted = outbox.relays.token();
+        if outbox.relays.len() > 1 {
             tracing::warn!(
-                "an outbox has two relays with different publishers, so each event reaches only \
-                 one of them: keep one relay, and let all consumers receive their events from its \
-                 broker"
+                "an outbox has two relays in this process, and each event reaches only one of \
+                 them: keep one relay, and let all consumers receive their events from its publisher"
             );
         }
         Self {
@@ -119,7 +114,7 @@ impl<DB: SqlDatabase> Relay<DB> {
                 poll_interval: Duration::from_secs(1),
             },
             dead_retention: Duration::MAX,
-            _publisher_type: publisher_type,
+            _counted: counted,
         }
     }
 

@@ -363,7 +363,8 @@ impl<C: Cache> Store for LockedStore<C> {
         const CACHE: &str = "use a cache that all replicas share, such as a `RedisCache`. If yours \
             is shared, return true from `Cache::is_shared`";
         const LOCK: &str = "pass a shared lock, such as a `RedisLock`, to `LockedStore::lock`. A \
-            `RedisCache` has its own, so there remove this call";
+            `RedisCache` has its own, so there remove this call. If your lock is shared, return \
+            true from `DistributedLock::is_shared`";
         let unshared = match (self.cache.is_shared(), self.lock.is_shared()) {
             (true, true) => return,
             (false, true) => {

@@ -6,7 +6,10 @@ use idempotent_runtime::messages::{Consumer, InProcessBus, Inbox, MessageBusSett
 use idempotent_tests::log::Log;
 use sqlx::Sqlite;
 
-use crate::{broker::Broker, message_service::MessageService};
+use crate::{
+    broker::Broker,
+    message_service::{MessageService, message, start},
+};
 
 async fn consumer(
     service: &MessageService<Sqlite>,
@@ -96,15 +99,18 @@ async fn a_relay_setting_out_of_bounds_is_an_error() {
 }
 
 #[tokio::test]
-async fn two_relays_with_different_publishers_are_logged() {
+async fn a_second_relay_of_an_outbox_is_logged() {
     let service = MessageService::sqlite().await;
     let (log, _guard) = Log::begin();
     drop(Relay::new(&service.outbox, InProcessBus::new()));
-    let _same = [(); 2].map(|()| Relay::new(&service.outbox, Broker::new()));
+    let first = start(Relay::new(&service.outbox, Broker::new()));
+    service.enqueue([message("tea")]).await;
+    service.until_left(0).await;
     assert_eq!(log.with("WARN"), [""; 0]);
 
-    let _other = Relay::new(&service.outbox, InProcessBus::new());
-    assert_eq!(log.with("two relays with different publishers").len(), 1);
+    let _second = Relay::new(&service.outbox.clone(), Broker::new());
+    assert_eq!(log.with("an outbox has two relays").len(), 1);
+    first.stop().await;
 }
 
 #[tokio::test]

@@ -3,13 +3,14 @@
 use std::{error::Error as _, iter::successors, time::Duration};
 
 use idempotent_runtime::{
-    Settings,
+    Caller, IdempotencyRuntime, Settings,
     store::{
         Cache as _, LockedStore, RedisCache, RedisLock, StoreErrorKind, Token,
         unstable::claim_rules::{ClaimOutcome, CompleteOutcome},
     },
 };
 use idempotent_tests::{
+    log::Log,
     redis::RedisServer,
     service::{Replica, Service},
     store::{Commands as _, HOUR, claim, key, record},
@@ -167,6 +168,19 @@ async fn a_cache_keeps_a_value_until_it_expires() {
         sleep(expiry + Duration::from_millis(10)).await;
         assert_eq!(cache.get("k").await.unwrap(), None);
     }
+}
+
+#[tokio::test]
+async fn the_start_does_not_warn_that_the_cache_or_the_lock_is_not_shared() {
+    let server = RedisServer::start();
+    let lock = RedisLock::connect(&server.url(), NAMESPACE).await.unwrap();
+    let own_lock = store(&server.url()).await;
+    let (log, _guard) = Log::begin();
+    for store in [own_lock.clone().lock(lock), own_lock] {
+        let builder = IdempotencyRuntime::builder(Caller::shared()).store(store);
+        drop(builder.build().unwrap());
+    }
+    assert_eq!(log.with("protects only one process"), [""; 0]);
 }
 
 async fn until_guarded(replica: &Replica) {

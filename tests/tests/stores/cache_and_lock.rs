@@ -451,5 +451,7 @@ async fn the_start_warns_unless_the_cache_and_the_lock_are_shared() {
     ] {
         let expected = format!("do not share {unshared}");
         assert!(warning.contains(&expected), "{expected}: {warning}");
+        let names_the_method = warning.contains("`DistributedLock::is_shared`");
+        assert_eq!(names_the_method, unshared.contains("lock"), "{warning}");
     }
 }

@@ -159,4 +159,8 @@ impl DistributedLock for FaultyLock {
         self.acquires.call().await?;
         self.lock.try_acquire(key, ttl, wait).await
     }
+
+    fn is_shared(&self) -> bool {
+        true
+    }
 }

@@ -127,6 +127,10 @@ impl DistributedLock for RedisLock {
         }
     }
 
+    fn is_shared(&self) -> bool {
+        true
+    }
+
     async fn probe(&self) -> Result<(), StoreError> {
         Store::probe(&self.0).await
     }
