@@ -8,7 +8,7 @@ use reqwest::Method;
 
 use crate::{
     client, quick,
-    server::{Act, Attempt, Server, status},
+    server::{Act, Attempt, Server, problem, status, with},
 };
 
 #[tokio::test]
@@ -39,8 +39,8 @@ async fn all_attempts_of_a_call_have_one_key_and_each_call_its_own() {
 
 /// Sends the requests as a middleware before `Retry` does: all with the same extensions. Each has a
 /// method, a query and a body. Returns their keys, numbered in the order of their first use.
-async fn keys_of(script: &[u16], requests: &[(Method, &str, &'static str)]) -> Vec<usize> {
-    let server = Server::new(script.iter().copied().map(status)).await;
+async fn keys_of(script: &[Act], requests: &[(Method, &str, &'static str)]) -> Vec<usize> {
+    let server = Server::new(script.to_vec()).await;
     let client = client(quick());
     let mut extensions = Extensions::new();
     for (number, (method, query, body)) in requests.iter().enumerate() {
@@ -59,7 +59,7 @@ const ORDER: (Method, &str, &str) = (Method::POST, "", "tea");
 #[tokio::test]
 async fn a_request_that_is_sent_again_after_a_token_refresh_keeps_its_key() {
     let refresh = (Method::POST, "?refresh", "token");
-    let keys = keys_of(&[502, 401, 200, 201], &[ORDER, refresh, ORDER]).await;
+    let keys = keys_of(&[502, 401, 200, 201].map(status), &[ORDER, refresh, ORDER]).await;
     assert_eq!(keys, [0, 0, 2, 0]);
 }
 
@@ -71,13 +71,40 @@ async fn another_method_url_or_body_gets_a_new_key() {
         (Method::POST, "", "milk"),
     ];
     for other in others {
-        assert_eq!(keys_of(&[401], &[ORDER, other]).await, [0, 1]);
+        assert_eq!(keys_of(&[status(401)], &[ORDER, other]).await, [0, 1]);
     }
 }
 
 #[tokio::test]
 async fn the_same_request_gets_a_new_key_after_a_success() {
-    assert_eq!(keys_of(&[201], &[ORDER, ORDER]).await, [0, 1]);
+    let replay = with(201, "x-idempotent-replay: true");
+    for success in [status(200), status(201), status(202), replay] {
+        assert_eq!(keys_of(&[success], &[ORDER, ORDER]).await, [0, 1]);
+    }
+}
+
+#[tokio::test]
+async fn the_same_request_keeps_its_key_until_a_final_success() {
+    for answer in [
+        with(202, "x-idempotent-unfinished: true"),
+        problem(409, "urn:idempotency:outcome-unknown"),
+        problem(409, "urn:idempotency:response-unavailable"),
+        with(402, "x-idempotent-replay: true"),
+        status(303),
+        status(400),
+    ] {
+        let script = [answer, status(201)];
+        let keys = keys_of(&script, &[ORDER, ORDER, ORDER]).await;
+        assert_eq!(keys, [0, 0, 2], "{script:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_success_of_one_request_does_not_end_another_one() {
+    let other = (Method::POST, "", "milk");
+    let script = [401, 401, 201].map(status);
+    let keys = keys_of(&script, &[ORDER, other.clone(), ORDER, other]).await;
+    assert_eq!(keys, [0, 1, 0, 1]);
 }
 
 #[tokio::test]

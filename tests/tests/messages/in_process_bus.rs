@@ -89,10 +89,17 @@ async fn each_consumer_gets_each_event<DB: TestDatabase>(service: MessageService
 }
 
 async fn two_consumers_cannot_share_an_inbox<DB: TestDatabase>(service: MessageService<DB>) {
-    let bus = InProcessBus::new().try_subscribe(consumer(&service, "billing", 0).await);
-    let second = consumer(&service, "billing", 0).await;
-    let error = bus.unwrap().try_subscribe(second).unwrap_err().to_string();
-    assert!(error.contains("have the inbox `billing`"), "{error}");
+    for names in [&["billing"][..], &["billing", "mail"], &["mail", "billing"]] {
+        let mut bus = InProcessBus::new();
+        for name in names {
+            bus = bus
+                .try_subscribe(consumer(&service, name, 0).await)
+                .unwrap();
+        }
+        let last = consumer(&service, "billing", 0).await;
+        let error = bus.try_subscribe(last).unwrap_err().to_string();
+        assert!(error.contains("have the inbox `billing`"), "{error}");
+    }
 }
 
 async fn one_id_on_two_types_of_event_is_a_dead_letter<DB: TestDatabase>(
@@ -132,6 +139,30 @@ async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>
     relay.stop().await;
     for effect in ["billing tea", "mail tea"] {
         assert_eq!(service.effects(effect).await, 1, "{effect}");
+    }
+}
+
+#[tokio::test]
+async fn an_event_is_retried_for_as_long_as_any_of_its_consumers_has_retries() {
+    for names in [["billing", "mail"], ["mail", "billing"]] {
+        let service = MessageService::sqlite().await;
+        let mut bus = InProcessBus::new();
+        for name in names {
+            let consumer = if name == "mail" {
+                consumer(&service, name, 2).await
+            } else {
+                let consumer = Consumer::new(service.inbox().await, settings().retry_limit(0));
+                let fail = async |_: Delivery<OrderPlaced>, _| Err("never".into());
+                consumer.unwrap().on(fail)
+            };
+            bus = bus.try_subscribe(consumer).unwrap();
+        }
+        let relay = start(Relay::new(&service.outbox, bus));
+        place(&service, "tea").await;
+        let dead = "SELECT count(dead_at) FROM outbox_messages WHERE event_type = $1";
+        service.until(dead, 1).await;
+        relay.stop().await;
+        assert_eq!(service.effects("mail tea").await, 1, "{names:?}");
     }
 }
 

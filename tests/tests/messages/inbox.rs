@@ -275,7 +275,7 @@ async fn without_an_inbox_each_delivery_takes_effect<DB: TestDatabase>(
     service.run("DROP TABLE inbox_messages").await;
     let inbox = NoopInbox::new(service.pool.clone(), "billing").unwrap();
     assert!(!inbox.is_enabled());
-    assert!(handle(&inbox, "1").await && handle(&inbox, "1").await);
+    assert!(handle(&inbox, "1").await && handle(&inbox.clone(), "1").await);
     let message = placed("1");
     let failed = inbox.process(&message, async |mut tx| {
         DB::write(&mut tx, "tea").await.unwrap();
@@ -508,6 +508,17 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
     handle(&inbox, "1").await;
     sleep(2 * MIN_RETENTION).await;
     assert_eq!(inbox.purge().await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_clone_is_the_same_inbox_with_the_same_retention() {
+    let service = MessageService::sqlite().await;
+    let inbox = service.inbox().await;
+    assert!(handle(&inbox, "1").await);
+    assert!(!handle(&inbox.clone(), "1").await);
+
+    let invalid = inbox.retention(Duration::ZERO);
+    invalid.clone().purge().await.unwrap_err();
 }
 
 #[tokio::test]

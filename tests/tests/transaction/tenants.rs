@@ -429,7 +429,8 @@ async fn a_message_handler_chooses_its_schema_role_and_isolation_level() {
     let inbox = Inbox::new(service.pool.clone(), "billing").await.unwrap();
     let inbox = inbox.isolation(IsolationLevel::Serializable);
     let (message, first) = (event(), format!("{SEARCH_PATH}; {ROLE}"));
-    for expected in [Some(()), None] {
+    // A clone is the same inbox, with the same level.
+    for (inbox, expected) in [(inbox.clone(), Some(())), (inbox, None)] {
         let processed = inbox.process(&message, async |mut tx| {
             order(&mut tx, &service.outbox, &first).await
         });
