@@ -11,6 +11,9 @@
 //!
 //! Use an empty database, and a Redis without valuable data. Flush Redis, and send the request
 //! again: it gets the same response, and no more money moves.
+//!
+//! To log in to MySQL with a password, turn on a TLS feature of `sqlx`, or its feature `mysql-rsa`.
+//! This example has neither.
 
 mod bank;
 mod receipt;

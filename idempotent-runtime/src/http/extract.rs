@@ -70,8 +70,7 @@ pub(super) enum Key {
     /// An [`IdempotencyLayer`](crate::IdempotencyLayer) around the handler has used the key of this
     /// request.
     UsedByLayer(Option<IdempotencyRuntime>),
-    /// The request has a method that is not guarded, the option `key` of the handler is `None` for
-    /// this request, or a test has called the handler directly.
+    /// The request has a method that is not guarded, or a test has called the handler directly.
     NotNeeded(Option<IdempotencyContext>),
     /// The request has no key.
     Absent {

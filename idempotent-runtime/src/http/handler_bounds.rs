@@ -1,5 +1,6 @@
 //! The attribute `#[idempotent]` adds these checks to a handler, so that the compiler explains
-//! mistakes.
+//! mistakes. Only [`CheckResult`] acts at run time: it recognizes an `Err` without a status, whose
+//! response is not stored and whose transaction is rolled back.
 //!
 //! The attribute sees only the name of a type, not the type itself: `Reply` may be an alias of
 //! `Redirect`. So the generated code asks the compiler, with a [`Probe`] of the type:

@@ -76,10 +76,10 @@ impl Entry {
     /// The store must handle what depends on its clock:
     ///
     /// * The bytes have no lifetime, and no [lease](Claim::lease). Let them expire in the store.
-    /// * [Stamp](JournalEntry::stamp) a journal before you encode it.
+    /// * Call `JournalEntry::stamp` before you encode a journal.
     ///
     /// A store that compares or lists entries on its server also needs their
-    /// [version](Self::version) and the index values of a [`JournalEntry`] beside the bytes.
+    /// [version](Self::version) and the index values of a `JournalEntry` beside the bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         match self {

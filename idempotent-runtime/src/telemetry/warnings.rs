@@ -41,7 +41,9 @@ impl fmt::Display for Warning {
             Self::ErrorWithoutStatus => f.write_str(
                 "a handler has returned an `Err` that Axum sends as a 200. The client sees a \
                  success, but the response is not stored, and a transaction is rolled back: give \
-                 the error a status, as in `(StatusCode::BAD_REQUEST, error)`, or a `Verdict`",
+                 the error a status, as in `(StatusCode::BAD_REQUEST, error)`, or a `Verdict`. If \
+                 your own error type sets 200 on purpose and its writes must commit, add \
+                 `Verdict::Store` to its response",
             ),
             Self::ServerErrorCommitted => f.write_str(
                 "a transaction is committed although its handler has returned a 5xx, because the \

@@ -25,6 +25,15 @@ impl IntoResponse for OwnError {
     }
 }
 
+/// Sets the status 200 on purpose.
+struct Declined(Option<Verdict>);
+
+impl IntoResponse for Declined {
+    fn into_response(self) -> Response {
+        (StatusCode::OK, self.0, "declined").into_response()
+    }
+}
+
 /// Returns a route whose handler has this return type and this value.
 macro_rules! returning {
     ($returned:ty = $value:expr $(, $($option:tt)+)?) => {{
@@ -64,6 +73,7 @@ async fn an_error_without_a_status_frees_the_key_and_warns_once() {
         returning!(Result<(), Html<&'static str>> = Err(Html("no"))),
         returning!(Result<(), ()> = Err(())),
         returning!(ApiResult<()> = Err(OwnError)),
+        returning!(Result<(), Declined> = Err(Declined(None))),
         returning!(axum::response::Result<()> = Err("no".into())),
         returning!(Result<impl IntoResponse, String> = Err::<(), _>("no".to_owned())),
         returning!(Result<(), impl IntoResponse> = Err("no")),
@@ -94,6 +104,10 @@ async fn a_success_and_an_error_with_a_chosen_status_or_verdict_are_stored() {
         (
             200,
             returning!(Result<(), (Verdict, ())> = Err((Verdict::Store, ()))),
+        ),
+        (
+            200,
+            returning!(Result<(), Declined> = Err(Declined(Some(Verdict::Store)))),
         ),
         (200, ("a type parameter", post(generic::<StatusCode>))),
         (
@@ -154,7 +168,13 @@ async fn the_client_gets_the_error_unchanged_and_the_log_names_the_cures() {
         assert_eq!(reply.text(), "out of stock");
     }
     let warning = log.with(WARNING).concat();
-    for part in ["a status", "`Verdict`", "::handler", file!()] {
+    for part in [
+        "a status",
+        "200 on purpose",
+        "`Verdict::Store`",
+        "::handler",
+        file!(),
+    ] {
         assert!(warning.contains(part), "{part}: {warning}");
     }
 }
