@@ -133,6 +133,7 @@ async fn show_error_page(response: Response) -> Response {
     let content_type = response.headers().get(CONTENT_TYPE);
     let is_problem = content_type.is_some_and(|value| value == "application/problem+json");
     let page = match response.status().as_u16() {
+        413 => "<p>This file is too large. Please go back, and choose another one.</p>",
         422 if is_problem => CHANGED_PAGE,
         409 if is_problem => RELOAD_PAGE,
         500.. => RELOAD_PAGE,

@@ -15,7 +15,7 @@ use sqlx::{SqlitePool, sqlite::SqlitePoolOptions};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::{CHANGED_PAGE, RELOAD_PAGE, app};
+use crate::{CHANGED_PAGE, MAX_UPLOAD_BYTES, RELOAD_PAGE, app};
 
 async fn start(database: &SqliteFile) -> Router {
     app(database.pool(), Settings::default()).await.unwrap()
@@ -74,6 +74,17 @@ async fn a_changed_form_gets_a_page_that_says_so() {
         assert_page(&submit(&app, &id, title, file).await, 422, CHANGED_PAGE);
     }
     assert_eq!(saved_files(&database).await, ["one"]);
+}
+
+#[tokio::test]
+async fn a_file_that_is_too_large_does_not_use_up_the_form() {
+    let database = SqliteFile::new();
+    let app = start(&database).await;
+    let id = open_form(&app).await;
+    let too_large = submit(&app, &id, "CV", &"x".repeat(MAX_UPLOAD_BYTES)).await;
+    too_large.assert_fresh(413);
+    assert!(too_large.text().starts_with("<p>This file is too large"));
+    submit(&app, &id, "CV", "one").await.assert_fresh(303);
 }
 
 fn pool_that_waits_after_an_insert(database: &SqliteFile, inserted: Arc<Barrier>) -> SqlitePool {

@@ -315,8 +315,8 @@ fn report_failure(
                 reference,
                 "an attempt of a workflow has failed: {error}. An error never ends a workflow. If \
                  the provider refuses this call for good, end the call with `no_effect_if` and \
-                 `or_result`. Use them only for errors that prove that nothing has happened, and \
-                 never end a refund in this way"
+                 `or_result`. Use them only for errors that prove that nothing has happened, so \
+                 not for a timeout or a 5xx. Never end a refund in this way"
             );
         }
         _ => {

@@ -85,8 +85,9 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
 /// counted (`x-idempotent-attempts`), and where it was first published (`x-idempotent-exchange` and
 /// `x-idempotent-routing-key`). When you have fixed the cause, move the message back to `billing`
-/// without changes. Then it gets as many retries as a new message. A crash can leave two dead
-/// letters of one message. You can move both back, because the inbox skips the duplicate.
+/// without changes, for example with "Move messages" in RabbitMQ's management UI (plugin
+/// `rabbitmq_shovel_management`). Then it gets as many retries as a new message. A crash can leave
+/// two dead letters of one message. You can move both back, because the inbox skips the duplicate.
 /// If the reason says that the inbox knows the id from another type, publish the event with a new
 /// id.
 ///

@@ -10,6 +10,7 @@ use idempotent_runtime::{
 use idempotent_tests::http::{keyed, send};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::net::TcpListener;
 
 struct Bank {
@@ -36,8 +37,10 @@ impl Workflow for Payout {
     type Response = StatusCode;
 
     async fn run(self, bank: &Bank, steps: &mut Steps) -> Result<StatusCode, BoxError> {
-        let send = async |_key| {
-            let request = bank.http.post(&bank.url).json(&self);
+        let send = async |key: String| {
+            // An operator finds the wire by this reference.
+            let body = json!({ "user": self.user, "cents": self.cents, "reference": key });
+            let request = bank.http.post(&bank.url).json(&body);
             let response = request.send().await?.error_for_status()?;
             response.json::<Wire>().await.map(Some)
         };
