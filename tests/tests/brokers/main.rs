@@ -28,6 +28,7 @@ macro_rules! on_each_broker {
 mod consume;
 mod formats;
 mod killed;
+mod long_outage;
 mod order;
 mod outage;
 mod publish;
