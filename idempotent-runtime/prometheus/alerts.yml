@@ -180,13 +180,14 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyresponsesdropped
 
       # With `InProcessBus`, an event stays in the outbox while its handler fails or is missing.
-      # The relay works then, and `InboxFailing` or `InboxUnhandled` reports the event.
+      # The relay works then, and `InboxFailing` or `InboxUnhandled` reports the event. So this rule
+      # is silent if the consumers of the same process explain all failures of the relay.
       - alert: OutboxLagging
         expr: |
           max by (job) (outbox_lag) > 300
           unless group by (job) (
-            rate(outbox_failed[7m]) > 0
-            and (rate(inbox_failed[7m]) > 0 or rate(inbox_unhandled[7m]) > 0)
+            0 < rate(outbox_failed[7m]) <= rate(inbox_failed[7m])
+            or 0 < rate(outbox_failed[7m]) <= rate(inbox_unhandled[7m])
           )
         for: 5m
         labels:
@@ -217,14 +218,17 @@ groups:
           summary: An event has become a dead letter in the outbox.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#outboxdeadletter
 
-      # The range must be longer than `max_backoff`, which is five minutes by default.
+      # The first range must be longer than `max_backoff`, which is five minutes by default. The
+      # second condition ignores a few unrelated failures. One bad message meets it within minutes.
       - alert: InboxFailing
-        expr: sum by (job) (rate(inbox_failed[7m])) > 0
+        expr: |
+          sum by (job) (rate(inbox_failed[7m])) > 0
+          and sum by (job) (increase(inbox_failed[1h])) > 5
         for: 9m
         labels:
           severity: warning
         annotations:
-          summary: A consumer keeps failing, and its messages will become dead letters.
+          summary: A consumer keeps failing, and its messages may become dead letters.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#inboxfailing
 
       - alert: InboxDeadLetter

@@ -454,8 +454,9 @@ tests:
         values: 0x9 301+60x20 0x10
       - series: outbox_failed{job="no-queue"}
         values: 0x4 1+1x35
+      # A consumer of the broker fails now and then.
       - series: inbox_failed{job="no-queue"}
-        values: 0x40
+        values: 0x4 1x4 2x4 3x4 4x4 5x15
       - series: outbox_lag{job="slow-relay-and-failing-consumer"}
         values: 0x9 301+60x20 0x10
       - series: outbox_failed{job="slow-relay-and-failing-consumer"}
@@ -542,6 +543,8 @@ tests:
         values: 0x50
       - series: inbox_failed{job="short-outage", instance="a"}
         values: 0x9 120 144x40
+      - series: inbox_failed{job="unrelated-failures", instance="a"}
+        values: 0x9 1x2 2x2 3x35
       - series: inbox_failed{job="restart", instance="a"}
         values: 50x9 0x40
     promql_expr_test:

@@ -83,9 +83,10 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// The relay publishes one suspect at a time, and other messages wait up to 2 s for each suspect.
 ///
 /// A further crash counts as a temporary failure of only the suspect that was running. With an
-/// [`InProcessBus`](super::InProcessBus), this message becomes a dead letter after its last retry.
-/// With a broker it stays [stuck](super::FailedState::Stuck), and you can discard it during a
-/// backoff. A shutdown does not count as a crash.
+/// [`InProcessBus`](super::InProcessBus), this message becomes a dead letter after its last retry,
+/// by default after more than 20 crashes. With a broker it stays
+/// [stuck](super::FailedState::Stuck). In both cases you can discard it during a backoff. A shutdown
+/// does not count as a crash.
 pub struct Relay<DB: SqlDatabase> {
     outbox: Outbox<DB>,
     publisher: Arc<dyn Publisher>,

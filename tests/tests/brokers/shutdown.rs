@@ -20,6 +20,7 @@ on_each_broker! {
     a_shutdown_waits_for_handlers_until_the_drain_timeout
     the_drain_timeout_can_be_unlimited
     a_consumer_stops_while_the_broker_is_down
+    a_shutdown_does_not_wait_for_the_timeout_of_a_silent_broker
     a_configuration_error_ends_the_consumer_at_once
 }
 
@@ -150,6 +151,22 @@ async fn a_consumer_stops_while_the_broker_is_down<B: Broker>() {
         "{:?}",
         start.elapsed()
     );
+}
+
+async fn a_shutdown_does_not_wait_for_the_timeout_of_a_silent_broker<B: Broker>() {
+    let (broker, payments) = (B::new().await, Payments::new().await);
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
+    let (proxy, url) = proxied(broker.url());
+    proxy.stall();
+    let running = Running::start(B::Source::new(&url, "billing").unwrap(), consumer);
+    eventually("the consumer connects", async || proxy.connections() > 0).await;
+    let start = Instant::now();
+    running.end().await;
+    // The timeout of a connection is ten seconds.
+    let took = start.elapsed();
+    assert!(took < Duration::from_secs(8), "{took:?}");
 }
 
 async fn a_configuration_error_ends_the_consumer_at_once<B: Broker>() {

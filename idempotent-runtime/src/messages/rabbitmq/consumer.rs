@@ -248,7 +248,9 @@ impl RabbitMq {
     /// a warning if this takes more than five seconds.
     ///
     /// * Call `run` before you start the relay. The wait begins with the call, so you can spawn the
-    ///   returned future. It ends when this future ends or is dropped.
+    ///   returned future.
+    /// * The wait also ends when this future ends or is dropped. So stop the relay before the
+    ///   consumers, and end the program if `run` fails.
     /// * Write the same host, port and virtual host in both addresses.
     /// * The relays of other processes do not wait.
     ///
@@ -384,7 +386,6 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
     /// Handles messages until the shutdown begins.
     async fn consume(self: &Arc<Self>, attempts: &mut Attempts) -> Result<Session, Failure> {
         let RabbitMq {
-            uri,
             queue,
             queue_type,
             order,
@@ -396,7 +397,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             Order::Any => settings.prefetch,
             Order::Strict => 1,
         };
-        let connection = connect(uri, queue).await.map_err(setup_failure)?;
+        let connection = self.connect().await?;
         declare_and_bind(&connection, queue, *queue_type, *order, bindings).await?;
         self.is_bound.send_replace(true);
         declare_failure_queues(&connection, queue, *queue_type, settings.retry_limit).await?;
@@ -438,6 +439,19 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             _channels: [first, second],
             _subscription: subscription,
         })
+    }
+
+    /// After the shutdown has begun, a broker that does not answer gets only a short time. One that
+    /// answers should still bind the queue, because the relay may publish its last events.
+    async fn connect(&self) -> Result<Connection, Failure> {
+        let stopped = async {
+            self.dispatcher.stop.cancelled().await;
+            sleep(CLOSE_TIMEOUT).await;
+        };
+        select! {
+            opened = connect(&self.rabbit.uri, &self.rabbit.queue) => opened.map_err(setup_failure),
+            () = stopped => Err(Failure::outage("RabbitMQ has not answered before the shutdown")),
+        }
     }
 
     /// Handles up to `prefetch` messages at a time, until the shutdown begins. Cancels `isolation`

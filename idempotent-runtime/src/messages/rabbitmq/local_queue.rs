@@ -65,7 +65,8 @@ pub(super) fn register(uri: &AMQPUri, name: &str, bindings: &[Binding]) -> watch
 /// # Errors
 ///
 /// A queue is not bound in time, or its consumer has ended meanwhile. In the second case the
-/// process is probably about to exit, and the events must stay in the outbox for its next start.
+/// relay backs off, so a program that now exits keeps its events in the outbox. Later calls do not
+/// wait for that consumer.
 pub(super) async fn wait_until_bound(uri: &AMQPUri, exchange: &str) -> Outcome {
     let deadline = clock::after(BINDING_TIMEOUT);
     while let Some(mut queue) = find_unbound(uri, exchange) {

@@ -186,9 +186,9 @@ async fn until_the_publisher_waits(log: &Log) {
     .await;
 }
 
-/// The program probably exits, and the consumer needs the events after the next start.
+/// A program that now exits keeps the events in its outbox.
 #[tokio::test]
-async fn a_waiting_event_is_not_published_when_the_consumer_ends() {
+async fn a_waiting_publisher_reports_an_outage_when_the_consumer_ends() {
     let (url, payments) = (new_virtual_host().await, Payments::new().await);
     let (log, _guard) = Log::begin();
     let mail = consumer(&payments, &url, "mail").await;

@@ -44,7 +44,8 @@ async fn run(
         served
     };
 
-    // A consumer fails only if its set-up is wrong. After an outage, it reconnects by itself.
+    // A consumer reconnects after an outage, and fails only if its set-up is wrong. Then the
+    // program must end at once, or the relay would publish events that this consumer misses.
     tokio::try_join!(service, consumers)?;
     Ok(())
 }
