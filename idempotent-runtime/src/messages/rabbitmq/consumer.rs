@@ -19,7 +19,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connect, local_queue,
+    connect,
+    local_queue::{self, Registration},
     message::{Received, earlier_deliveries, is_uncounted},
     parse,
     publisher::RabbitPublisher,
@@ -267,11 +268,11 @@ impl RabbitMq {
         shutdown: impl Future,
     ) -> impl Future<Output = Result<(), Error>> {
         let prepared = self.prepare(&consumer).inspect_err(log_start_error);
-        let is_bound =
+        let registration =
             prepared.map(|()| local_queue::register(&self.uri, &self.queue, &self.bindings));
         async move {
+            let registration = registration?;
             let consumer_loop = Arc::new(ConsumerLoop {
-                is_bound: is_bound?,
                 publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
                 dispatcher: Dispatcher::new(consumer, self.order),
                 rabbit: self,
@@ -282,7 +283,7 @@ impl RabbitMq {
                 consumer_loop.dispatcher.stop.cancel();
                 Ok(())
             };
-            tokio::try_join!(consumer_loop.run(), stopping).map(drop)
+            tokio::try_join!(consumer_loop.run(registration), stopping).map(drop)
         }
     }
 
@@ -344,20 +345,18 @@ struct ConsumerLoop<DB: SqlDatabase> {
     publisher: RabbitPublisher,
     /// The unused part of [`MAX_STUCK_SIZE`].
     stuck_bytes: Semaphore,
-    /// The publishers of this process wait while this is false.
-    is_bound: watch::Sender<bool>,
 }
 
 /// What the running handlers need to acknowledge their messages.
 struct Session {
-    connection: Connection,
+    connection: Arc<Connection>,
     _channels: [Channel; 2],
     /// lapin cancels a subscription when it is dropped.
     _subscription: lapin::Consumer,
 }
 
 impl<DB: SqlDatabase> ConsumerLoop<DB> {
-    async fn run(self: &Arc<Self>) -> Result<(), Error> {
+    async fn run(self: &Arc<Self>, registration: Registration) -> Result<(), Error> {
         let queue = &*self.rabbit.queue;
         let subscriber = format!("the RabbitMQ consumer `{queue}`");
         let mut attempts = Attempts::default();
@@ -366,17 +365,17 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                 break None;
             }
             let begun = clock::now();
-            let failure = match self.consume(&mut attempts).await {
+            let failure = match self.consume(&registration, &mut attempts).await {
                 Ok(session) => break Some(session),
                 Err(failure) => failure,
             };
-            // RabbitMQ may come back without the queue.
-            self.is_bound.send_replace(false);
             self.dispatcher.errors.increment(1);
             let backoff = attempts.count_failure(&subscriber, &failure, begun.elapsed())?;
             self.dispatcher.wait(backoff).await;
         };
         self.dispatcher.drain(queue, self.rabbit.drain).await;
+        // A relay that still runs must not take the closed connection for a lost one.
+        drop(registration);
         if let Some(session) = &session {
             drop(timeout(CLOSE_TIMEOUT, session.connection.close(200, "OK".into())).await);
         }
@@ -384,7 +383,11 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
     }
 
     /// Handles messages until the shutdown begins.
-    async fn consume(self: &Arc<Self>, attempts: &mut Attempts) -> Result<Session, Failure> {
+    async fn consume(
+        self: &Arc<Self>,
+        registration: &Registration,
+        attempts: &mut Attempts,
+    ) -> Result<Session, Failure> {
         let RabbitMq {
             queue,
             queue_type,
@@ -397,9 +400,9 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             Order::Any => settings.prefetch,
             Order::Strict => 1,
         };
-        let connection = self.connect().await?;
+        let connection = Arc::new(self.connect().await?);
         declare_and_bind(&connection, queue, *queue_type, *order, bindings).await?;
-        self.is_bound.send_replace(true);
+        registration.send_replace(Arc::downgrade(&connection));
         declare_failure_queues(&connection, queue, *queue_type, settings.retry_limit).await?;
         let first = connection.create_channel().await.map_err(setup_failure)?;
         let second = connection.create_channel().await.map_err(setup_failure)?;

@@ -1,11 +1,15 @@
 //! Lets the publishers of this process wait until its consumers have bound their queues.
 //!
 //! RabbitMQ confirms an event as soon as one queue has stored it. A queue that is bound a moment
-//! later never gets this event, and nothing reports the loss.
+//! later never gets this event, and nothing reports the loss. RabbitMQ may also come back without
+//! its queues, so a queue counts as bound only while the connection that has bound it is open.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use lapin::uri::AMQPUri;
+use lapin::{Connection, uri::AMQPUri};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout_at};
 
@@ -21,18 +25,27 @@ const BINDING_TIMEOUT: Duration = Duration::from_secs(5);
 
 static QUEUES: Mutex<Vec<LocalQueue>> = Mutex::new(Vec::new());
 
+/// Each time a consumer has bound its queue, it sends its connection here. If this value is
+/// dropped, publishers no longer wait for the queue.
+pub(super) type Registration = watch::Sender<Weak<Connection>>;
+
 /// The queue of a consumer that runs in this process.
 #[derive(Clone)]
 struct LocalQueue {
     uri: AMQPUri,
     name: String,
     exchanges: Vec<String>,
-    is_bound: watch::Receiver<bool>,
+    bound_by: watch::Receiver<Weak<Connection>>,
 }
 
 impl LocalQueue {
     fn has_consumer(&self) -> bool {
-        self.is_bound.has_changed().is_ok()
+        self.bound_by.has_changed().is_ok()
+    }
+
+    /// Returns `None` if the queue may not be bound.
+    fn connection(&self) -> Option<Arc<Connection>> {
+        if_open(&self.bound_by.borrow())
     }
 
     /// Ignores the credentials, because a publisher and a consumer may have different users.
@@ -44,10 +57,9 @@ impl LocalQueue {
     }
 }
 
-/// Registers a queue that is not bound yet. Its consumer reports through the returned sender
-/// whether the queue is bound. The registration ends when the sender is dropped.
-pub(super) fn register(uri: &AMQPUri, name: &str, bindings: &[Binding]) -> watch::Sender<bool> {
-    let (sender, is_bound) = watch::channel(false);
+/// Registers a queue that is not bound yet.
+pub(super) fn register(uri: &AMQPUri, name: &str, bindings: &[Binding]) -> Registration {
+    let (registration, bound_by) = watch::channel(Weak::new());
     let exchanges = bindings.iter().map(|binding| binding.exchange.clone());
     let mut queues = QUEUES.lock();
     queues.retain(LocalQueue::has_consumer);
@@ -55,28 +67,31 @@ pub(super) fn register(uri: &AMQPUri, name: &str, bindings: &[Binding]) -> watch
         uri: uri.clone(),
         name: name.to_owned(),
         exchanges: exchanges.collect(),
-        is_bound,
+        bound_by,
     });
-    sender
+    registration
 }
 
 /// Waits until all queues that are registered for this exchange are bound.
 ///
 /// # Errors
 ///
-/// A queue is not bound in time, or its consumer has ended meanwhile. In the second case the
-/// relay backs off, so a program that now exits keeps its events in the outbox. Later calls do not
-/// wait for that consumer.
+/// A queue is not bound in time, or its consumer has ended meanwhile. In the second case the relay
+/// backs off, so a program that now exits keeps its events in the outbox. Later calls do not wait
+/// for that consumer.
 pub(super) async fn wait_until_bound(uri: &AMQPUri, exchange: &str) -> Outcome {
     let deadline = clock::after(BINDING_TIMEOUT);
-    while let Some(mut queue) = find_unbound(uri, exchange) {
+    let is_unbound = |queue: &LocalQueue| queue.connection().is_none();
+    while let Some(mut queue) = queues_of(uri, exchange).into_iter().find(is_unbound) {
         let reason = format!(
             "the consumer `{}` of this process has not bound its queue to the exchange \
              `{exchange}` yet, and would miss events",
             queue.name
         );
         tracing::info!("the publisher waits, because {reason}");
-        let bound = queue.is_bound.wait_for(|is_bound| *is_bound);
+        let bound = queue
+            .bound_by
+            .wait_for(|bound_by| if_open(bound_by).is_some());
         if !matches!(timeout_at(deadline, bound).await, Ok(Ok(_))) {
             return Err(Failure::outage(reason));
         }
@@ -84,9 +99,34 @@ pub(super) async fn wait_until_bound(uri: &AMQPUri, exchange: &str) -> Outcome {
     Ok(())
 }
 
-fn find_unbound(uri: &AMQPUri, exchange: &str) -> Option<LocalQueue> {
-    let is_unbound = |queue: &&LocalQueue| {
-        !*queue.is_bound.borrow() && queue.has_consumer() && queue.receives_from(uri, exchange)
-    };
-    QUEUES.lock().iter().find(is_unbound).cloned()
+/// Checks that RabbitMQ still answers on the connections that have bound the queues of this
+/// exchange. After a failover, a publisher can reach the new broker before a consumer has missed
+/// the heartbeats of the old one.
+pub(super) async fn check_connections(uri: &AMQPUri, exchange: &str) -> Outcome {
+    let deadline = clock::after(BINDING_TIMEOUT);
+    for queue in queues_of(uri, exchange) {
+        let Some(connection) = queue.connection() else {
+            continue;
+        };
+        let answer = timeout_at(deadline, connection.create_channel()).await;
+        if !matches!(answer, Ok(Ok(_))) && queue.has_consumer() {
+            return Err(Failure::outage(format!(
+                "RabbitMQ does not answer the consumer `{}` of this process, whose queue may no \
+                 longer be bound",
+                queue.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn if_open(connection: &Weak<Connection>) -> Option<Arc<Connection>> {
+    let connection = connection.upgrade()?;
+    connection.status().connected().then_some(connection)
+}
+
+fn queues_of(uri: &AMQPUri, exchange: &str) -> Vec<LocalQueue> {
+    let mut queues = QUEUES.lock().clone();
+    queues.retain(|queue| queue.has_consumer() && queue.receives_from(uri, exchange));
+    queues
 }

@@ -14,11 +14,11 @@ use lapin::{
     uri::AMQPUri,
 };
 use parking_lot::Mutex;
-use tokio::time::{error::Elapsed, timeout_at};
+use tokio::time::{error::Elapsed, timeout, timeout_at};
 
 use super::{
-    connect,
-    local_queue::wait_until_bound,
+    CONNECT_TIMEOUT, connect,
+    local_queue::{check_connections, wait_until_bound},
     message::Publishing,
     parse,
     topology::{declare_exchange, setup_failure},
@@ -245,7 +245,9 @@ impl RabbitPublisher {
     }
 
     async fn channel(&self) -> Result<Channel, Failure> {
-        let connection = self.connection().await?;
+        // Calls connect one after another. Their timeouts must not add up, or a shutdown is slow.
+        let connected = timeout(CONNECT_TIMEOUT, self.connection()).await;
+        let connection = connected.map_err(|_| outage("the broker did not answer in time"))??;
         if connection.status().blocked() {
             return Err(outage(
                 "the broker is short of memory or disk, and accepts no messages",
@@ -266,7 +268,10 @@ impl RabbitPublisher {
                 .await?;
             Ok(channel)
         };
-        open.await.map_err(setup_outage)
+        let channel = open.await.map_err(setup_outage)?;
+        // A new channel may lead to another broker than the connections of the consumers.
+        check_connections(&self.uri, &self.exchange).await?;
+        Ok(channel)
     }
 
     /// Returns the open connection. If there is none, opens a new one.

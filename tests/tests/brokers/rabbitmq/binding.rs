@@ -138,6 +138,36 @@ async fn the_relay_waits_again_after_a_consumer_has_lost_its_queue_and_says_why(
     }
 }
 
+/// After a failover, the old connection is silent, and the new broker does not have the queue.
+#[tokio::test]
+async fn a_publisher_does_not_trust_a_consumer_that_has_not_noticed_a_failover() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    exchange.bind("audit", PAID, None).await;
+    let (proxy, url) = proxied(exchange.url());
+    let consumer = payments.consumer("mail", settings(1)).await;
+    let mail = exchange.source_at(&format!("{url}/%2f?heartbeat=600"), "mail");
+    let running = Running::start(mail, consumer);
+    exchange.until_consumed("mail").await;
+    proxy.strand();
+    exchange.delete("mail").await;
+
+    let publisher = exchange.publisher(&url, Duration::MAX);
+    for _ in 0..2 {
+        let failure = publisher.publish(&[new_message(PAID)]).await.unwrap_err();
+        assert!(matches!(failure, Failure::Outage { .. }));
+        assert!(failure.to_string().contains("does not answer the consumer"));
+    }
+
+    proxy.cut();
+    proxy.pass();
+    eventually("the consumer has bound its queue again", async || {
+        publisher.publish(&[new_message(PAID)]).await == Ok(vec![Ok(())])
+    })
+    .await;
+    payments.until_handled(1).await;
+    running.end().await;
+}
+
 #[tokio::test]
 async fn a_publisher_waits_only_for_the_running_consumers_of_its_exchange() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);

@@ -1,9 +1,12 @@
 //! The program of the guide, with two consumers and a relay, in a process of its own.
 
+use std::{sync::Arc, time::Duration};
+
 use axum::{Router, extract::State, routing::post};
-use idempotent_runtime::BoxError;
 use idempotent_runtime::messages::{Consumer, Outbox, RabbitMq, RabbitPublisher, Relay};
+use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime};
 use idempotent_tests::{
+    log::Log,
     process::{Process, arguments, is_listening},
     sqlite::SqliteFile,
 };
@@ -11,6 +14,7 @@ use sqlx::{Sqlite, SqlitePool};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
+    time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -21,33 +25,56 @@ use crate::{
 };
 
 /// `url` comes from your configuration, such as `amqp://guest:guest@127.0.0.1:5672`.
-/// `serve` is your server with its graceful shutdown, followed by `runtime.drain(..)`.
+/// `app` is your router, which has the runtime as an `Extension`.
 async fn run(
     url: &str,
-    outbox: &Outbox<Sqlite>,
+    listener: TcpListener,
+    app: Router,
+    runtime: IdempotencyRuntime,
+    outbox: Outbox<Sqlite>,
     billing: Consumer<Sqlite>,
     mail: Consumer<Sqlite>,
-    serve: impl Future<Output = Result<(), BoxError>>,
 ) -> Result<(), BoxError> {
-    // From these calls of `run` on, the relay waits until both queues are bound.
+    // The server stops first, then the relay, and then the consumers.
+    let stop_server = CancellationToken::new();
+    let stop_relay = CancellationToken::new();
     let stop_consumers = CancellationToken::new();
+
+    // From these calls of `run` on, the relay waits until both queues are bound.
     let billing = RabbitMq::new(url, "billing")?.run(billing, stop_consumers.cancelled());
     let mail = RabbitMq::new(url, "mail")?.run(mail, stop_consumers.cancelled());
-    let consumers = async { Ok(tokio::try_join!(billing, mail)?) };
-
-    let relay = Relay::new(outbox, RabbitPublisher::new(url)?);
-    let service = async {
-        // The server stops first, then the relay, and then the consumers.
-        let mut served = Ok(());
-        relay.run(async { served = serve.await }).await;
+    let relay = Relay::new(&outbox, RabbitPublisher::new(url)?);
+    let relay = async {
+        relay.run(stop_relay.cancelled()).await;
         stop_consumers.cancel();
-        served
+        Ok(())
+    };
+    let messages = async {
+        // A consumer fails only if its set-up is wrong. This drops the relay at once, so that the
+        // events stay in the outbox.
+        let ended = tokio::try_join!(billing, mail, relay);
+        stop_server.cancel();
+        ended
     };
 
-    // A consumer reconnects after an outage, and fails only if its set-up is wrong. Then the
-    // program must end at once, or the relay would publish events that this consumer misses.
-    tokio::try_join!(service, consumers)?;
-    Ok(())
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stopped = stop_server.clone();
+    let shutdown = async move {
+        stopped.run_until_cancelled(terminate.recv()).await;
+    };
+    let http = async {
+        let served = axum::serve(listener, app)
+            .with_graceful_shutdown(shutdown)
+            .await;
+        let drained = runtime.drain(Duration::from_secs(30)).await;
+        stop_relay.cancel();
+        served?;
+        Ok(drained?)
+    };
+
+    let (served, ended) = tokio::join!(http, messages);
+    ended?;
+    served
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -63,17 +90,13 @@ async fn serve_until_sigterm() {
         tx.commit().await.unwrap();
     };
     let app = Router::new().route("/", post(pay));
-    let serve = async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        is_listening(listener.local_addr()?);
-        let server = axum::serve(listener, app.with_state(outbox.clone()));
-        let shutdown = async move { terminate.recv().await.unwrap() };
-        Ok(server.with_graceful_shutdown(shutdown).await?)
-    };
+    let app = app.with_state(outbox.clone());
+    let runtime = IdempotencyRuntime::in_memory(Caller::shared());
     let billing = payments.consumer("billing", settings(1)).await;
     let mail = payments.consumer("mail", settings(1)).await;
-    let running = run(&url, &outbox, billing, mail, serve);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    is_listening(listener.local_addr().unwrap());
+    let running = run(&url, listener, app, runtime, outbox, billing, mail);
     Box::pin(running).await.unwrap();
 }
 
@@ -98,4 +121,36 @@ async fn the_program_serves_and_stops_while_the_broker_is_down_and_loses_no_even
     proxy.pass();
     payments.until_handled(2 * 20).await;
     program.terminate().await;
+}
+
+#[tokio::test]
+async fn a_consumer_that_cannot_start_ends_the_program_after_its_running_requests() {
+    let (proxy, url) = proxied(&new_virtual_host().await);
+    proxy.stall();
+    let payments = Payments::new().await;
+    let (log, _guard) = Log::begin();
+    let proxy = Arc::new(proxy);
+    let slow = async move || {
+        // The broker comes up while this request runs.
+        proxy.pass();
+        sleep(Duration::from_secs(2)).await;
+        tracing::info!("the request has ended");
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let request = reqwest::Client::new().post(format!("http://{}", listener.local_addr().unwrap()));
+    let response = tokio::spawn(request.send());
+
+    let ended = Box::pin(run(
+        &url.replace("guest@", "wrong@"),
+        listener,
+        Router::new().route("/", post(slow)),
+        IdempotencyRuntime::in_memory(Caller::shared()),
+        payments.outbox().await,
+        payments.consumer("billing", settings(1)).await,
+        payments.consumer("mail", settings(1)).await,
+    ))
+    .await;
+    assert!(ended.unwrap_err().to_string().contains("cannot start"));
+    assert_eq!(log.with("the request has ended").len(), 1);
+    assert_eq!(response.await.unwrap().unwrap().status(), 200);
 }
