@@ -141,7 +141,8 @@ jobs:
       postgres:
         image: postgres:${{ matrix.version }}
         env:
-          POSTGRES_PASSWORD: secret
+          # A login with a password is too slow for some tests: see tests/README.md.
+          POSTGRES_HOST_AUTH_METHOD: trust
         options: --health-cmd "pg_isready -h 127.0.0.1" --health-interval 2s --health-retries 30
     timeout-minutes: 60
     steps:
@@ -152,13 +153,13 @@ jobs:
       - if: matrix.pgbouncer
         name: Start PgBouncer in transaction mode
         run: |
-          echo '"postgres" "secret"' >/tmp/users
+          echo '"postgres" ""' >/tmp/users
           cat >/tmp/pgbouncer.ini <<END
           [databases]
           * = host=postgres
           [pgbouncer]
           listen_addr = 127.0.0.1
-          auth_type = scram-sha-256
+          auth_type = trust
           auth_file = /tmp/users
           auth_user = postgres
           pool_mode = transaction
@@ -173,7 +174,7 @@ jobs:
           pgbouncer --daemon --user postgres /tmp/pgbouncer.ini
       - run: scripts/test-postgres
         env:
-          TEST_POSTGRES_URL: postgres://postgres:secret@${{ matrix.address }}/postgres
+          TEST_POSTGRES_URL: postgres://postgres@${{ matrix.address }}/postgres
           # The server in this image allows 100 connections.
           RUST_TEST_THREADS: 2
 
