@@ -94,18 +94,13 @@ impl TestExchange {
         queue.await.ok()
     }
 
-    /// Waits for a message in a queue, and removes it.
+    /// Waits for a message in a queue, and removes it. The queue may not exist yet: a consumer
+    /// creates its other queues after it has bound the main one.
     pub(crate) async fn receive(&self, name: &str) -> BasicGetMessage {
-        let queue = self.queue(name);
-        let mut received = None;
-        eventually("a message arrives", async || {
-            let options = BasicGetOptions { no_ack: true };
-            let message = self.channel.basic_get(queue.as_str().into(), options).await;
-            received = message.unwrap();
-            received.is_some()
-        })
-        .await;
-        received.unwrap()
+        eventually("a message arrives", async || self.len(name).await > Some(0)).await;
+        let options = BasicGetOptions { no_ack: true };
+        let message = self.channel.basic_get(self.queue(name).into(), options);
+        message.await.unwrap().unwrap()
     }
 }
 
