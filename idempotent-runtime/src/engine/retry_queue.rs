@@ -4,6 +4,7 @@
 //! is over or the process ends. Without the record, a retry would run the handler a second time.
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -11,7 +12,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
+use futures_util::FutureExt as _;
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, SemaphorePermit},
+    time::{sleep, timeout},
+};
 use tokio_util::task::TaskTracker;
 
 use super::{
@@ -79,6 +85,10 @@ impl RetryQueue {
         };
         let is_unused_claim = !write.has_run && write.request.is_leased();
         if is_unused_claim && self.tasks.len() >= MAX_UNUSED_CLAIMS {
+            let timeout = write.leader_timeout();
+            if let Some(leader) = write.leader {
+                drop(runtime.spawn(sleep(timeout).map(|()| drop(leader))));
+            }
             return;
         }
         let mut bytes = WRITE_OVERHEAD;
@@ -95,7 +105,10 @@ impl RetryQueue {
             match &write.last_write {
                 LastWrite::Complete(_) if write.last_write.needs_confirmation(&write.request) => {}
                 LastWrite::Complete(record) => leader.publish(Arc::clone(record)),
-                LastWrite::Release => leader.report_run(None),
+                LastWrite::Release if write.has_run => leader.report_run(None),
+                // The key may have a record. So followers wait for the release, even if `wait` is
+                // zero.
+                LastWrite::Release => {}
             }
         }
         let request = Arc::clone(&write.request);
@@ -136,7 +149,7 @@ impl PendingWrite {
             &queue.record_permits
         };
         for failures in 1.. {
-            let permit = permits.acquire().await;
+            let permit = self.acquire(permits).await;
             let age = began.elapsed();
             if age >= lifetime {
                 if !is_release {
@@ -144,8 +157,14 @@ impl PendingWrite {
                 }
                 return;
             }
-            let Err(error) = self.last_write.send(&request, age).await else {
-                return;
+            let error = match self.last_write.send(&request, age).await {
+                Ok(stored) => {
+                    if let Some((leader, record)) = self.leader.as_ref().zip(stored) {
+                        leader.publish(record);
+                    }
+                    return;
+                }
+                Err(error) => error,
             };
             // If the write was not sent, because the store is known to be down, there is nothing
             // new to report.
@@ -166,5 +185,23 @@ impl PendingWrite {
                 store.until_closed().await;
             }
         }
+    }
+
+    /// Waits for a permit. A request that has not run gives up its leader if this takes too long.
+    async fn acquire<'a>(&mut self, permits: &'a Semaphore) -> Option<SemaphorePermit<'a>> {
+        let mut permit = pin!(permits.acquire());
+        if !self.has_run {
+            if let Ok(permit) = timeout(self.leader_timeout(), &mut permit).await {
+                return permit.ok();
+            }
+            self.leader = None;
+        }
+        permit.await.ok()
+    }
+
+    /// How long an unanswered claim keeps the leader if a backlog delays or prevents its release.
+    /// After this time, a request whose client had stayed would send its claim again too.
+    fn leader_timeout(&self) -> Duration {
+        self.request.engine.settings.store_timeout
     }
 }

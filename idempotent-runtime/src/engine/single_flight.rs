@@ -42,7 +42,8 @@ pub(super) struct Flight {
 
 #[derive(Clone)]
 enum Progress {
-    /// The store has not answered the leader's claim yet.
+    /// The store has not answered the leader's claim yet, or its release if the leader's client has
+    /// disconnected meanwhile.
     Undecided,
     /// A request with this key is running, in this process or in another process, or the store
     /// still has its claim. Followers with the same fingerprint wait for its record. Followers with

@@ -12,6 +12,7 @@ mod lease_renewal;
 mod circuit_breaker;
 mod failed_lookups;
 mod unanswered_claims;
+mod hang_up;
 mod locked_key;
 mod outage;
 mod retry_queue;

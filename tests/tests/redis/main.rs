@@ -24,6 +24,7 @@ mod round_trips;
 mod wake_ups;
 mod background;
 mod cancel;
+mod hang_up;
 mod lost_replies;
 mod outage;
 mod busy;
