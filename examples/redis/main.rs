@@ -43,7 +43,7 @@ async fn send_invitation(
 
 /// In a service, each replica is a process of its own.
 async fn start_replica(name: &'static str, url: &str) -> Result<Router, BoxError> {
-    // All replicas use the same namespace. Redis needs `maxmemory-policy noeviction`.
+    // All replicas use the same namespace. Redis needs `maxmemory` and the policy `noeviction`.
     let store = RedisStore::connect(url, "redis-example").await?;
     let runtime = IdempotencyRuntime::builder(Caller::subject())
         .store(store)

@@ -176,7 +176,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The memory store drops responses, so their retries get a 409.
+          summary: A full store drops responses, so their retries get a 409.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyresponsesdropped
 
       # With `InProcessBus`, an event stays in the outbox while its handler fails or is missing.

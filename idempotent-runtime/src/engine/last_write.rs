@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use super::{Request, events};
 use crate::{
-    error::StoreError, record::Record, settings::MAX_RETENTION, store::claim_rules::CompleteOutcome,
+    error::{StoreError, StoreErrorKind},
+    record::Record,
+    settings::MAX_RETENTION,
+    store::claim_rules::CompleteOutcome,
 };
 
 /// The last write of a request to the store.
@@ -39,7 +42,22 @@ impl LastWrite {
             return request.holder.release(request).await;
         };
         let lifetime = self.lifetime(request).saturating_sub(age);
-        let outcome = request.holder.complete(request, record, lifetime).await?;
+        let holder = &request.holder;
+        let outcome = match holder.complete(request, record, lifetime).await {
+            // A store can stay full for hours. If this process ended meanwhile, a retry would run
+            // the handler again. So the store gets at least the success.
+            Err(error)
+                if error.kind() == StoreErrorKind::Full
+                    && record.body().is_some()
+                    && !self.needs_confirmation(request) =>
+            {
+                let smaller = Arc::new(record.without_response());
+                let outcome = holder.complete(request, &smaller, lifetime).await?;
+                request.policy.metrics.unreplayable("full");
+                outcome
+            }
+            outcome => outcome?,
+        };
         if !self.needs_confirmation(request) || outcome == CompleteOutcome::ReplacedOther {
             events::completed(request, &outcome);
         }

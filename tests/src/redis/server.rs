@@ -66,6 +66,7 @@ impl RedisServer {
             ];
             if !sentinel {
                 lines.push("save \"\"".to_owned());
+                lines.push("maxmemory 4gb".to_owned());
             }
             lines.extend(config.iter().map(|&line| line.to_owned()));
             let written = fs::write(dir.path().join("redis.conf"), lines.join("\n") + "\n");

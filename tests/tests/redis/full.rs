@@ -1,10 +1,17 @@
 //! A server that has reached `maxmemory` and removes nothing.
 
-use idempotent_runtime::store::{
-    StoreErrorKind, Token,
-    unstable::claim_rules::{ClaimOutcome, RenewOutcome},
+use std::{sync::Arc, time::Duration};
+
+use axum::{Extension, Router, routing::post};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, idempotent,
+    store::{
+        StoreErrorKind, Token,
+        unstable::claim_rules::{ClaimOutcome, RenewOutcome},
+    },
 };
 use idempotent_tests::{
+    http::{Runs, keyed, send},
     redis::RedisServer,
     store::{claim, key, record},
 };
@@ -40,10 +47,8 @@ async fn a_full_server_replays_records_and_rejects_new_claims() {
 
     let renewed = client(1).renew(claim(held)).await.unwrap();
     assert_eq!(renewed, RenewOutcome::Renewed);
-    for bytes in [100, 5_000] {
-        let error = client(1).complete(held, record(bytes)).await.unwrap_err();
-        assert_eq!(error.kind(), StoreErrorKind::Full);
-    }
+    let error = client(1).complete(held, record(5_000)).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Full);
     let found = client(1).claim(claim(token)).await.unwrap();
     assert!(
         matches!(found, ClaimOutcome::InProgress { .. }),
@@ -56,4 +61,45 @@ async fn a_full_server_replays_records_and_rejects_new_claims() {
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     let found = client(3).claim(claim(token)).await.unwrap();
     assert_eq!(found, ClaimOutcome::Claimed);
+}
+
+#[idempotent]
+async fn fill_server(
+    Extension(server): Extension<Arc<RedisServer>>,
+    Extension(runs): Extension<Runs>,
+    bytes: String,
+) -> Vec<u8> {
+    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    let _ = runs.add();
+    vec![b'x'; bytes.parse().unwrap()]
+}
+
+/// Otherwise only its replica would know of the request, and a retry after a restart would run.
+#[tokio::test]
+async fn a_server_that_fills_up_during_a_request_keeps_its_record_or_at_least_its_success() {
+    for (bytes, status, problem) in [
+        ("100", 200, ""),
+        ("5000", 409, "urn:idempotency:response-unavailable"),
+    ] {
+        let (server, runs) = (Arc::new(RedisServer::start()), Runs::default());
+        let send_to_new_replica = async || {
+            let runtime = IdempotencyRuntime::builder(Caller::shared());
+            let runtime = runtime.store(store(&server).await).build().unwrap();
+            let app = Router::new()
+                .route("/", post(fill_server))
+                .layer(Extension(Arc::clone(&server)))
+                .layer(Extension(runs.clone()))
+                .layer(Extension(runtime.clone()));
+            let reply = send(&app, keyed("/", "k", bytes)).await;
+            runtime.drain(Duration::from_secs(30)).await.unwrap();
+            reply
+        };
+        send_to_new_replica().await.assert_fresh(200);
+        let retry = send_to_new_replica().await;
+        assert_eq!(
+            (retry.status.as_u16(), &*retry.problem()),
+            (status, problem)
+        );
+        assert_eq!(runs.count(), 1);
+    }
 }

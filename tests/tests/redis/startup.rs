@@ -132,6 +132,26 @@ async fn the_log_warns_of_a_server_that_may_remove_records() {
     }
 }
 
+#[tokio::test]
+async fn the_log_warns_once_of_a_server_that_reports_no_memory_limit() {
+    let (log, _guard) = Log::begin();
+    for (config, warnings) in [
+        (&["maxmemory 32mb"][..], 0),
+        (&["maxmemory 0", "rename-command INFO \"\""], 0),
+        (&["maxmemory 0"], 1),
+    ] {
+        let server = RedisServer::with(config);
+        let store = store(&server).await;
+        for _ in 0..3 {
+            store.probe().await.unwrap();
+        }
+        let warned = log.with("has no memory limit");
+        assert_eq!(warned.len(), warnings, "{config:?}");
+    }
+    let warned = log.with("set `maxmemory`");
+    assert!(warned[0].starts_with("WARN"), "{warned:?}");
+}
+
 /// Returns after the worker has listed its due journals.
 async fn finish_a_payment(shop: &Shop, order: &str) {
     shop.front().start(order).await;

@@ -87,10 +87,12 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// # The server
 ///
-/// * **Memory.** Set `maxmemory-policy noeviction`. With any other policy, a full server deletes
-///   claims and records, and requests run a second time. The store logs a warning when the service
-///   starts with such a server. With `noeviction`, a full server still replays records, and
-///   requests with new keys get a 503.
+/// * **Memory.** Set [`maxmemory`](crate::guide::capacity#redis) and `maxmemory-policy noeviction`.
+///   Without a limit, the server grows until it is killed. With any other policy, a full server
+///   deletes claims and records. In both cases requests can run a second time, so the store logs a
+///   warning at its first connection. With both settings, a full server still replays records, and
+///   requests with new keys get a 503. A request that has already run gets its record. If that is
+///   larger than 2 KiB and finds no room, it is stored without its response.
 /// * **Persistence and failover.** Redis confirms a write before a replica or the disk has it. If a
 ///   claim or a record is lost in a crash or a failover, its request can run again.
 ///   `appendonly yes` with `appendfsync always`, and `min-replicas-to-write`, make this less

@@ -17,6 +17,13 @@ elseif KEYS[2] then
   redis.call('RENAME', KEYS[2], KEYS[1])
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
 else
-  redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+  local failure = redis.pcall('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]).err
+  if failure then
+    -- The handler of a record has run, so a full server must still accept a small one. It rejects a
+    -- script only at its first write, and never rejects `DEL`.
+    local is_small_record = string.sub(ARGV[1], 1, 5) == 'IDP1C' and #ARGV[1] <= 2048
+    if is_small_record and string.sub(failure, 1, 3) == 'OOM' then redis.call('DEL', KEYS[1]) end
+    redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+  end
 end
 return found

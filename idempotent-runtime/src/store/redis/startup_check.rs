@@ -105,6 +105,13 @@ pub(super) fn check(
              second time: change its setting `maxmemory-policy` from `{policy}` to `noeviction`"
         );
     }
+    if field("maxmemory").as_deref() == Some("0") && reason == CheckReason::FirstConnection {
+        tracing::warn!(
+            "{server} has no memory limit, so one client can make it grow until it is killed, and \
+             then requests can run a second time: set `maxmemory`. The guide's page on capacity \
+             says how large it should be"
+        );
+    }
     if field("aof_enabled").as_deref() == Some("0") && reason == CheckReason::FirstConnection {
         persistence.is_pending.store(true, Ordering::Relaxed);
     }
