@@ -169,6 +169,7 @@ impl KeyedRequest {
                 return Err(self.reject_key(options, Problem::KeyGuessable, reason));
             }
             self.scope.set_shared();
+            self.scope.is_guest = !self.runtime.caller.is_shared();
             return Ok(());
         }
         let caller = match subject {

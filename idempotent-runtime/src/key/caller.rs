@@ -191,15 +191,16 @@ impl Caller {
         self
     }
 
+    pub(crate) fn is_shared(&self) -> bool {
+        let mut sources = self.sources.iter();
+        sources.any(|source| matches!(source, Source::Shared))
+    }
+
     /// Returns an error message for each mistake that could make two callers look like one.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let names = self.credential_headers.iter();
         let invalid = names.filter(|name| HeaderName::from_bytes(name.as_bytes()).is_err());
-        let has_shared = self
-            .sources
-            .iter()
-            .any(|source| matches!(source, Source::Shared));
-        let combined_shared = (has_shared && self.sources.len() > 1).then(|| {
+        let combined_shared = (self.is_shared() && self.sources.len() > 1).then(|| {
             "`Caller::shared()` is combined with `or`, so different callers would get each other's \
              responses: remove it, and use the option `shared_scope` on the routes for guests"
                 .to_owned()

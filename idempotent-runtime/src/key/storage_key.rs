@@ -105,6 +105,9 @@ pub(crate) struct Scope {
     /// The route, or the path if there is no route. Not used if the handler has the option `name`.
     place: Vec<u8>,
     caller: Vec<u8>,
+    /// True for a request with `shared_scope` in a runtime that tells its other callers apart. This
+    /// is no part of the storage key.
+    pub(crate) is_guest: bool,
 }
 
 /// The first digested byte. Raise this number when the encoding of a [`Scope`] changes. Otherwise a
@@ -118,9 +121,7 @@ impl Scope {
         request.push(LAYOUT_VERSION);
         Self {
             request,
-            key: 0..0,
-            place: Vec::new(),
-            caller: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -175,6 +176,19 @@ impl Scope {
     /// The bytes that identify the caller. `None` in a shared scope, and for the work of `once`.
     pub(crate) fn individual_caller(&self) -> Option<&[u8]> {
         (*self.caller.first()? != Part::Shared as u8).then_some(&self.caller)
+    }
+
+    /// The bytes that identify the share of `max_in_flight` in which this request runs. All guests
+    /// have one share. `None` for `Caller::shared()`, which may use all slots.
+    pub(crate) fn share(&self) -> Option<&[u8]> {
+        // All work of `once` has one share, so that a caller cannot use it to take further slots.
+        if self.method().is_none() {
+            return Some(&[]);
+        }
+        if self.is_guest {
+            return Some(&self.caller);
+        }
+        self.individual_caller()
     }
 
     /// A digest of the [`individual_caller`](Self::individual_caller), for the store. Only workflows

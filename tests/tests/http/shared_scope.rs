@@ -1,5 +1,7 @@
 //! The option `shared_scope`: guests have no subject, so only their random keys separate them.
 
+use std::{future::pending, time::Duration};
+
 use axum::{Extension, Json, Router, routing::post};
 use idempotent_runtime::{Caller, IdempotencyLayer, Settings, Subject, idempotent};
 use idempotent_tests::{
@@ -7,6 +9,7 @@ use idempotent_tests::{
     http::{InMemory, Reply, keyed, send},
 };
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 const VERSION_4: &str = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d";
 const VERSION_7: &str = "\"017F22E2-79B0-7CC3-98C4-DC0C0C07398F\"";
@@ -89,4 +92,45 @@ async fn the_key_can_be_a_string_in_a_json_value() {
     let request = || keyed("/", "", json!({ "id": VERSION_4 }).to_string());
     send(&app, request()).await.assert_fresh(200);
     send(&app, request()).await.assert_replayed(200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_guests_of_all_routes_have_the_share_of_one_caller() {
+    #[idempotent(shared_scope)]
+    async fn slow_checkout() {
+        pending::<()>().await;
+    }
+
+    #[idempotent]
+    async fn slow_order() {
+        pending::<()>().await;
+    }
+
+    for (caller, paths, slots, other_status) in [
+        (Caller::subject(), ["/checkout", "/layer"], 4, 200),
+        (Caller::subject(), ["/order"; 2], 4, 200),
+        (Caller::shared(), ["/order"; 2], 8, 503),
+        (Caller::shared(), ["/checkout", "/layer"], 8, 503),
+    ] {
+        let in_memory = InMemory::with(caller, Settings::default().max_in_flight(8));
+        let layer = IdempotencyLayer::default().shared_scope();
+        let routes = Router::new()
+            .route("/checkout", post(slow_checkout))
+            .route("/layer", post(pending::<()>).layer(layer))
+            .route("/order", post(slow_order))
+            .route("/account", post(account));
+        let app = in_memory.on(routes);
+        let from = |user, path, key: &str| {
+            let mut request = keyed(path, key, "");
+            request.extensions_mut().insert(Subject::new(user));
+            send(&app, request)
+        };
+        for (number, path) in (0..10).zip(paths.iter().cycle()) {
+            let key = format!("{number}{}", &VERSION_4[1..]);
+            drop(timeout(Duration::from_secs(1), from("greedy", path, &key)).await);
+        }
+        assert_eq!(in_memory.runtime.in_flight(), slots, "{paths:?}");
+        let other = from("other", "/account", "k").await;
+        assert_eq!(other.status, other_status, "{paths:?}");
+    }
 }
