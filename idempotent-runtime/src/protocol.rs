@@ -132,7 +132,8 @@ impl Protocol {
     }
 
     /// Compares bodies as JSON values instead of bytes. The order of fields and the spelling of
-    /// numbers do not matter: `1.0` is `1`. `null` and a missing field differ. Default `false`.
+    /// numbers do not matter: `1.0` is `1`. `null` and a missing field differ. A JSON body over
+    /// Axum's `DefaultBodyLimit` then gets a 413, whatever the handler extracts. Default `false`.
     #[must_use]
     pub fn compare_json(mut self, enable: bool) -> Self {
         self.compares_json = enable;

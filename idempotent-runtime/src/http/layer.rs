@@ -159,6 +159,9 @@ impl IdempotencyLayer {
 
     /// Adds JSON pointers (RFC 6901) to the fields that a retry may change, such as `/sentAt`.
     ///
+    /// A JSON body over Axum's `DefaultBodyLimit` then gets a 413. To raise that limit, set it
+    /// outside of this layer.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Configuration`] if a pointer is empty or malformed.

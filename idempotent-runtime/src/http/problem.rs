@@ -150,8 +150,8 @@ impl Problem<'_> {
                 retry: None,
                 has_retry_after: false,
                 title: "Request Timeout",
-                detail: "The request body did not arrive in time. Send the request again with the \
-                    same key."
+                detail: "The request body did not arrive in time. Send the request again. If it \
+                    has an idempotency key, use the same key."
                     .to_owned(),
             },
             Self::BodyTooLarge(limit) => Description {
@@ -162,7 +162,7 @@ impl Problem<'_> {
                 title: "Content Too Large",
                 detail: format!(
                     "The request body is larger than {limit} bytes, which is the limit for \
-                     requests with an idempotency key."
+                     this request."
                 ),
             },
             Self::BodyOverLimit => Description {

@@ -18,7 +18,7 @@ use crate::{
     engine::{KeyHolder, Request},
     key::{
         self, Comparison, Fingerprint, Identity, KeySource, ParsedKey, Part, Scope, Subject,
-        is_repeated, without_names,
+        is_json, is_repeated, without_names,
     },
     runtime::Runtime,
     telemetry::{metrics::RouteMetrics, warnings::Warning},
@@ -34,10 +34,8 @@ pub(super) struct KeyedRequest {
     /// Set by [`identify`](Self::identify).
     pub(super) verdict_rule: VerdictRule,
     pub(super) body: Bytes,
-    pub(super) body_limit: usize,
-    /// True if the body may be too large for the extractor of the handler. Then the extractor reads
-    /// the body itself, so that it can reject the body early.
-    pub(super) is_large: bool,
+    /// The limit of Axum's extractors on this route. `None` if `body` is known to be within it.
+    pub(super) extractor_limit: Option<usize>,
     pub(super) key_source: KeySource,
     pub(super) has_safe_method: bool,
     scope: Scope,
@@ -108,9 +106,8 @@ impl KeyedRequest {
             accept_encoding: AcceptEncoding::of(&parts.headers),
             verdict_rule: VerdictRule::Attribute(None),
             body: Bytes::new(),
-            body_limit: 0,
+            extractor_limit: None,
             has_safe_method: parts.method.is_safe(),
-            is_large: false,
             key_source,
             scope,
             caller: caller.map_err(Box::new),
@@ -154,6 +151,7 @@ impl KeyedRequest {
     pub(super) fn set_compared(&mut self, compared: Vec<u8>) {
         self.body = compared.into();
         self.multipart = None;
+        self.extractor_limit = None;
     }
 
     /// Applies the options `shared_scope` and `subject`, which replace the caller that the runtime
@@ -232,6 +230,14 @@ impl KeyedRequest {
         } else {
             Comparison::Literal
         };
+        // A comparison as JSON blocks its thread, and needs up to ten times the size of the body.
+        // So it accepts no more than the extractor `Json` would.
+        if let Some(limit) = self.extractor_limit.filter(|&limit| body.len() > limit)
+            && (comparison == Comparison::JsonValues || !options.ignore.is_empty())
+            && is_json(&body)
+        {
+            return Err(Problem::BodyTooLarge(limit).response(Some(&self.runtime)));
+        }
         let head = [self.scope.key(), key.as_bytes(), &self.target];
         let fingerprint = Fingerprint::of(&head, multipart, &body, options.ignore, comparison);
         let policy = options.policy(&*holder, self.key_source, &self.runtime, self.metrics);

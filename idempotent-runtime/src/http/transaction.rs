@@ -8,9 +8,9 @@ use sqlx::Database;
 
 use super::{
     Idempotent, TransactionContext,
+    extract::HasTransaction,
     finish_request::FinishingLayers,
     problem::{Problem, no_runtime},
-    upload::UploadTimeout,
 };
 use crate::{
     runtime,
@@ -94,8 +94,8 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
             finishing_layers: FinishingLayers::of(&parts.extensions),
         });
         let make_tx = Box::new(move || transaction.tx());
-        let upload_timeout = UploadTimeout(runtime.settings.upload_timeout);
-        parts.extensions.insert(upload_timeout);
+        let has_transaction = HasTransaction(Arc::clone(runtime));
+        parts.extensions.insert(has_transaction);
         Ok(Self { make_tx, context })
     }
 }

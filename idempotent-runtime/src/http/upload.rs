@@ -1,7 +1,6 @@
 //! Ends a request body that stalls.
 //!
-//! A handler that streams its body holds its key or its transaction meanwhile, and a timeout layer
-//! cannot cancel it.
+//! A handler that streams its body holds its key meanwhile, and a timeout layer cannot cancel it.
 
 use std::{
     error::Error,
@@ -19,23 +18,18 @@ use tokio::time::{Instant, Sleep, sleep};
 /// The timeout restarts after this many bytes, so that a trickle of single bytes also ends.
 const MIN_PROGRESS: usize = 1024;
 
-/// The setting `upload_timeout`. As an extension, it also applies to a request without a key.
-#[derive(Clone, Copy)]
-pub(super) struct UploadTimeout(pub(super) Duration);
-
-impl UploadTimeout {
-    pub(super) fn apply(self, body: Body) -> Body {
-        if body.is_end_stream() {
-            return body;
-        }
-        Body::new(TimedBody {
-            inner: body,
-            timeout: self.0,
-            time_left: self.0,
-            progress: 0,
-            timer: None,
-        })
+/// Applies the setting `upload_timeout` to a body.
+pub(super) fn with_timeout(body: Body, timeout: Duration) -> Body {
+    if body.is_end_stream() {
+        return body;
     }
+    Body::new(TimedBody {
+        inner: body,
+        timeout,
+        time_left: timeout,
+        progress: 0,
+        timer: None,
+    })
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -17,7 +17,7 @@ pub use self::{
 };
 pub(crate) use self::{
     caller::{Identity, is_repeated},
-    fingerprint::{Comparison, Payloads, json_digest},
+    fingerprint::{Comparison, Payloads, is_json, json_digest},
     idempotency_key::{KeySource, ParsedKey, is_random_uuid, parse, parse_value},
     storage_key::{Namespace, Part, Scope, without_names},
 };

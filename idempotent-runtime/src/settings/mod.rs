@@ -202,14 +202,19 @@ settings! {
         /// that refuses connections is down at once.
         store_grace_period: Duration = 2 * SECOND, 100 * MILLISECOND..=MINUTE;
 
-        /// The largest body of a request with a key. A request with a larger body gets a 413, even
-        /// if the handler streams or ignores the body. A higher `DefaultBodyLimit` raises this
-        /// limit, and a lower one still applies. An `IdempotencyLayer` sees only a limit outside it.
+        /// The largest body of a request with a key in its header, and of an upload to a handler
+        /// with the option `transaction`. A request with a larger body gets a 413, even if the
+        /// handler streams or ignores the body. For larger imports, set `DefaultBodyLimit::max` on
+        /// their route: a higher value raises this limit, and a lower one still applies. An
+        /// `IdempotencyLayer` sees only a limit outside it.
         max_request_bytes: usize = 16 * MIB, 1..=1024 * MIB;
 
         /// How long a request with a key or a transaction waits for each KiB of its body. After
-        /// this time the request gets a 408. With the option `key`, or without a key, the extractor
-        /// or the handler gets a read error instead.
+        /// this time the request gets a 408. With the option `key` and no transaction, the
+        /// extractor or the handler gets a read error instead.
+        ///
+        /// A transaction begins only after the whole body has arrived. So the body must fit into
+        /// `max_request_bytes`, or into a higher `DefaultBodyLimit::max`.
         upload_timeout: Duration = 30 * SECOND, SECOND..=HOUR;
 
         /// The largest response body, or result of a step, that is stored. The first client still
@@ -218,8 +223,9 @@ settings! {
         max_response_bytes: usize = MIB, 1..=1024 * MIB;
 
         /// How many handlers of requests with a key run at the same time. Further requests get a
-        /// 503. One caller gets [at most half](crate::guide::settings#shares) of them. All work of
-        /// `once` counts as one caller. The attempts of the worker do not count.
+        /// 503. One caller gets [at most half](crate::guide::settings#shares) of them. All guests
+        /// of `shared_scope` count as one caller, and so does all work of `once`. The attempts
+        /// of the worker do not count.
         max_in_flight: usize = 4096, 1..=usize::MAX;
 
         /// What happens to a request if the store fails before the handler has run. Handlers with

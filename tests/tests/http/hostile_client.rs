@@ -10,7 +10,7 @@ use axum::{
     routing::{any, post},
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, RuntimeBuilder, Settings, Verdict, idempotent,
+    Caller, IdempotencyLayer, IdempotencyRuntime, RuntimeBuilder, Settings, Verdict, idempotent,
     protocol::Protocol,
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
@@ -44,6 +44,9 @@ async fn pay(Extension(runs): Extension<Runs>) -> Response {
     let _ = runs.add();
     notify(().into()).await.into_response()
 }
+
+#[idempotent]
+async fn ignore_body() {}
 
 fn app(builder: RuntimeBuilder, runs: &Runs) -> (Router, IdempotencyRuntime) {
     let settings = Settings::default().max_in_flight(8);
@@ -113,4 +116,34 @@ async fn requests_over_their_share_do_not_fill_the_retry_queue() {
     assert_eq!(store.seen(Operation::Release), 4);
     store.heal();
     assert_eq!(runtime.health().await.pending_writes, 0);
+}
+
+/// Comparing 16 MiB as JSON would block a thread for seconds.
+#[tokio::test]
+async fn json_is_compared_only_up_to_the_limit_of_the_extractor_json() {
+    const LIMIT: usize = 2 << 20;
+    let plain = || IdempotencyRuntime::builder(Caller::shared());
+    let acp = || plain().protocol(Protocol::acp());
+    let layer = IdempotencyLayer::default().try_ignore(["/sentAt"]).unwrap();
+    let with_ignore = post(async || ()).layer(layer);
+    let json = |bytes| format!("[{}]", " ".repeat(bytes - 2));
+    for (case, builder, route, body, status) in [
+        ("at the limit", acp(), post(ignore_body), json(LIMIT), 200),
+        ("preset", acp(), post(ignore_body), json(LIMIT + 1), 413),
+        (
+            "no JSON",
+            acp(),
+            post(ignore_body),
+            "x".repeat(LIMIT + 1),
+            200,
+        ),
+        ("bytes", plain(), post(ignore_body), json(LIMIT + 1), 200),
+        ("ignore", plain(), with_ignore, json(LIMIT + 1), 413),
+    ] {
+        let app = Router::new()
+            .route("/", route)
+            .layer(Extension(builder.build().unwrap()));
+        let reply = send(&app, keyed("/", "k", body)).await;
+        assert_eq!(reply.status, status, "{case}");
+    }
 }

@@ -143,5 +143,5 @@ async fn a_stalled_upload_without_a_key_does_not_keep_its_transaction() {
         .route("/", post(import))
         .layer(Extension(runtime.build().unwrap()));
     let request = Request::post("/").body(slow_body(1, 10)).unwrap();
-    assert_eq!(send(&app, request).await.status, 400);
+    assert_eq!(send(&app, request).await.status, 408);
 }
