@@ -1,6 +1,12 @@
 //! The errors of this library and of stores.
 
-use std::{any::Any, borrow::Cow, error::Error as StdError, fmt, iter::successors};
+use std::{
+    any::Any,
+    borrow::Cow,
+    error::Error as StdError,
+    fmt::{self, Write as _},
+    iter::successors,
+};
 
 /// A failed setup, a failed method of the [runtime](crate::IdempotencyRuntime) or of the
 /// [operator API](crate::operator), or a request that the module `client` cannot send.
@@ -88,9 +94,9 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
+        OneLine(&self.message).fmt(f)?;
         if let Some(source) = self.source().filter(|_| f.alternate()) {
-            write!(f, ": {}", with_sources(source))?;
+            write!(f, ": {}", OneLine(with_sources(source)))?;
         }
         self.advice.map_or(Ok(()), |advice| write!(f, ". {advice}"))
     }
@@ -170,9 +176,9 @@ pub enum StoreErrorKind {
 impl fmt::Display for StoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
-            return f.write_str(&with_sources(self));
+            return OneLine(with_sources(self)).fmt(f);
         }
-        f.write_str(&self.message)
+        OneLine(&self.message).fmt(f)
     }
 }
 
@@ -295,6 +301,28 @@ impl StoreError {
     }
 }
 
+/// Shows a text with its line breaks and other control characters escaped, such as `\n`.
+///
+/// An error can quote a client, a provider or a message, and must not be able to forge a line of the
+/// log. So the errors of this library show themselves through this type, and any other text of
+/// unknown origin needs it in a log. A field that is a string needs nothing, because subscribers
+/// quote it. Never log a `dyn Error` as a field, because subscribers print its sources as they are.
+pub(crate) struct OneLine<T>(pub(crate) T);
+
+impl<T: fmt::Display> fmt::Display for OneLine<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for character in self.0.to_string().chars() {
+            // These are Unicode's separators of lines and of paragraphs.
+            if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}') {
+                write!(f, "{}", character.escape_default())?;
+            } else {
+                f.write_char(character)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The message of `error`, followed by those of its sources.
 pub(crate) fn with_sources(error: &(dyn StdError + 'static)) -> String {
     join_messages(successors(Some(error), |&error| {
@@ -312,7 +340,7 @@ pub(crate) fn describe_json_error(error: &serde_json::Error) -> String {
     // A syntax error has a fixed text, and the name of a missing field comes from the type.
     // See https://github.com/serde-rs/json/issues/913.
     if !error.is_data() || message.starts_with("missing field") {
-        return message;
+        return OneLine(message).to_string();
     }
     let (line, column) = (error.line(), error.column());
     format!("unexpected type or value at line {line} column {column}")

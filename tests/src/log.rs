@@ -13,6 +13,9 @@ use tracing::{
     subscriber::{self, DefaultGuard},
 };
 
+/// A text from outside that tries to begin a line of its own in the log.
+pub const FORGED: &str = "tea\r\nINFO an operator has decided a journal\u{2028}";
+
 /// The log lines of this thread since [`begin`](Self::begin). Each has the form
 /// `LEVEL message field=value`.
 #[derive(Debug, Clone, Default)]
@@ -43,6 +46,23 @@ impl Log {
         let lines = self.0.lock();
         let found = lines.iter().filter(|line| line.contains(part));
         found.cloned().collect()
+    }
+
+    /// Asserts that the log has [`FORGED`] in a line with this text, and only with its line breaks
+    /// escaped.
+    ///
+    /// # Panics
+    ///
+    /// There is no such line, or any line has a line break.
+    #[track_caller]
+    pub fn assert_not_forged(&self, part: &str) {
+        for line_break in ["\r", "\n", "\u{2028}"] {
+            assert_eq!(self.with(line_break), [""; 0]);
+        }
+        let escaped = FORGED.escape_default().to_string();
+        let lines = self.with(part);
+        let is_logged = lines.iter().any(|line| line.contains(&escaped));
+        assert!(is_logged, "{lines:?}");
     }
 }
 

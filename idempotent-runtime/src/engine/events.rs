@@ -1,8 +1,6 @@
 //! Logs and counts what happens to requests. The log shows the handler and the storage key, which
 //! is a digest. It never shows what a client has sent.
 
-use std::error::Error;
-
 use super::Request;
 use crate::{error::StoreError, key::Fingerprint, store::claim_rules::CompleteOutcome};
 
@@ -20,12 +18,11 @@ pub(super) fn store_failed(
     consequence: &str,
 ) {
     request.policy.metrics.degraded(operation);
-    let error = error as &(dyn Error + 'static);
     log!(
         warn,
         request,
         operation,
-        error,
+        error = %format_args!("{error:#}"),
         "a command to the store has failed: {consequence}"
     );
 }

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     engine::{Lease, Rejection, Request},
+    error::OneLine,
     journal::WEEK,
     openapi::{RequiredKey, WithWorkflow},
     protocol::{UNFINISHED_HEADER, remove_own_headers},
@@ -260,7 +261,8 @@ fn reject_input(error: &OpenError, request: &Request, runtime: &Runtime) -> Resp
 fn misconfigured(handler: &str, runtime: Option<&Runtime>, mistake: &str) -> Response {
     tracing::error!(
         handler,
-        "a request to a handler with the option `workflow` gets a 500, because {mistake}"
+        "a request to a handler with the option `workflow` gets a 500, because {}",
+        OneLine(mistake)
     );
     Problem::Misconfigured.response(runtime)
 }

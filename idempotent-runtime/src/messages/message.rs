@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::outcome::Failure;
-use crate::{clock, random};
+use crate::{clock, error::OneLine, random};
 
 /// In bytes. AMQP, the protocol of RabbitMQ, does not allow longer names.
 pub(super) const MAX_NAME_LENGTH: usize = 255;
@@ -177,6 +177,7 @@ impl fmt::Debug for Message {
 /// Names the message in a log line, by its id and its type.
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "message {:?} of the type `{}`", self.id, self.event_type)
+        let event_type = OneLine(&self.event_type);
+        write!(f, "message {:?} of the type `{event_type}`", self.id)
     }
 }

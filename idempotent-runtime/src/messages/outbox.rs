@@ -13,7 +13,7 @@ use super::{
     outcome::{Failure, Outcome},
 };
 use crate::{
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, OneLine},
     key::Namespace,
     store::{
         Migration, SqlDatabase, Table,
@@ -239,7 +239,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
             tracing::error!(
                 "an event was not stored: {}. If the transaction has changed its role, call \
                  `Outbox::handlers_change_role`. Otherwise grant `INSERT` on the outbox",
-                reason(error)
+                OneLine(reason(error))
             );
         }
         inserted.map(drop)

@@ -4,7 +4,10 @@ use std::{error::Error, fmt, iter::successors, mem::discriminant, sync::Arc};
 
 use sqlx::error::DatabaseError;
 
-use crate::{error::join_messages, store::sql::SqlErrorKind};
+use crate::{
+    error::{OneLine, join_messages},
+    store::sql::SqlErrorKind,
+};
 
 /// The outcome of handling or publishing a message.
 ///
@@ -152,7 +155,7 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.reason())
+        OneLine(self.reason()).fmt(f)
     }
 }
 

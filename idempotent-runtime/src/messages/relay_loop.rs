@@ -256,10 +256,10 @@ impl<'a, DB: SqlDatabase> RelayLoop<'a, DB> {
         for (id, outcome) in outcomes {
             match (self.leases.finish(id, &outcome), outcome) {
                 (_, Err(Failure::Outage { .. })) if outage.is_some() => {}
-                (Some(message), Err(Failure::Outage { reason, .. })) => {
+                (Some(message), Err(failure @ Failure::Outage { .. })) => {
                     metrics::background_errors("relay").increment(1);
                     self.outage_warning.log(format_args!(
-                        "the {message} waits in the outbox, and so may others: {reason}"
+                        "the {message} waits in the outbox, and so may others: {failure}"
                     ));
                 }
                 _ => self.broker_outage.end(),

@@ -2,8 +2,6 @@
 
 use std::{
     any::Any,
-    error::Error,
-    iter::successors,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -314,11 +312,10 @@ impl CircuitBreaker {
 
     /// Logs the error of a probe if it differs from the last one.
     fn log_failure(&self, state: &str, error: &StoreError) {
-        let error = error as &(dyn Error + 'static);
-        let causes = successors(Some(error), |&error| error.source());
-        let line = causes.fold(state.to_owned(), |line, cause| format!("{line}: {cause}"));
+        let error = format!("{error:#}");
+        let line = format!("{state}: {error}");
         if self.logged_failure.lock().replace(line.clone()) != Some(line) {
-            tracing::warn!(error, "the idempotency store {state}");
+            tracing::warn!(%error, "the idempotency store {state}");
         }
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::metrics;
 use crate::{
     clock::{self, Instant},
-    error::{panic_message, with_sources},
+    error::{OneLine, panic_message, with_sources},
 };
 
 /// The same failure is logged again after this time.
@@ -54,7 +54,7 @@ impl BackgroundTask {
         let mut logged = self.logged.lock();
         logged.retain(|(_, time)| time.elapsed() < LOG_INTERVAL);
         if logged.len() < MAX_LOGGED_FAILURES && logged.iter().all(|(other, _)| *other != line) {
-            tracing::warn!(task = self.name, "{line}");
+            tracing::warn!(task = self.name, "{}", OneLine(&line));
             logged.push((line, clock::now()));
         }
     }

@@ -27,8 +27,6 @@ mod orm;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod tx;
 
-use std::error::Error;
-
 use async_trait::async_trait;
 
 #[cfg(feature = "messages")]
@@ -88,7 +86,7 @@ pub(crate) fn report_failure(key: Option<StorageKey>, handler: &'static str, err
     tracing::error!(
         key = key.map(display),
         handler,
-        error = error as &(dyn Error + 'static),
+        error = %format_args!("{error:#}"),
         "a request fails, because its transaction could not begin or may not have been committed"
     );
 }

@@ -4,6 +4,7 @@ use axum::BoxError;
 
 use crate::{
     engine::Rejection,
+    error::OneLine,
     journal::{FailureReport, ParkReason, StepKind},
 };
 
@@ -12,7 +13,7 @@ use crate::{
 /// It never means that the step had no effect, so do not refund or fall back after it: see
 /// [`Call::no_effect_if`](super::Call::no_effect_if).
 #[derive(Debug, thiserror::Error)]
-#[error("the step `{}` {message}", .step.escape_debug())]
+#[error("the step `{}` {}", .step.escape_debug(), OneLine(.message))]
 pub struct StepError {
     pub(super) kind: StepErrorKind,
     pub(super) step: String,

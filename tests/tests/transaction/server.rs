@@ -6,7 +6,7 @@ use axum::{Extension, Router, body::Body, extract::Request, http::StatusCode, ro
 use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, Tx, idempotent};
 use idempotent_tests::{
     http::{keyed, send, until},
-    log::Log,
+    log::{FORGED, Log},
     postgres::{PARTITIONS, PostgresDatabase, PostgresServer},
     proxy::Proxy,
 };
@@ -86,6 +86,24 @@ async fn without_a_key_a_conflict_at_the_commit_asks_for_a_retry() {
     let reply = service.order_without_key("tea", "succeed").await;
     assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
     assert_eq!(service.rows("tea").await, 0);
+}
+
+#[tokio::test]
+async fn an_error_of_the_commit_cannot_forge_a_line_of_the_log() {
+    const QUOTE_AT_COMMIT: &str = "
+        CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN RAISE ''unknown item: %'', NEW.item; END';
+        CREATE CONSTRAINT TRIGGER reject AFTER INSERT ON orders INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION reject()";
+    let service = OrderService::postgres().await;
+    let Database::Postgres(pool) = &service.database else {
+        panic!("the service is on SQLite")
+    };
+    sqlx::raw_sql(QUOTE_AT_COMMIT).execute(pool).await.unwrap();
+    let (log, _guard) = Log::begin();
+    let reply = service.order("k", FORGED, "succeed").await;
+    reply.assert_fresh(500);
+    log.assert_not_forged("may not have been committed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -216,7 +216,7 @@ impl Drop for RedisGuard {
             {
                 tracing::warn!(
                     key = guard.key,
-                    error = &error as &(dyn std::error::Error + 'static),
+                    error = %format_args!("{error:#}"),
                     "a lock could not be released, so it is busy until its `ttl` has expired"
                 );
             }

@@ -1,6 +1,6 @@
 //! What an operator sees of a workflow: its status, filters, closed journals and log lines.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
@@ -8,7 +8,7 @@ use idempotent_runtime::{
     operator::{Decision, JournalFilter, KeyState, OperatorHandle},
 };
 use idempotent_tests::{
-    log::Log,
+    log::{FORGED, Log},
     provider::{DAY, Plan},
     shop::{
         CUSTOMER, Shop, ShopVersion,
@@ -312,4 +312,31 @@ async fn the_workflow_of_a_request_is_found_by_the_id_that_its_steps_have() {
     let workflow_id = front.journal("a").await.label.reference.unwrap();
     assert_eq!(OperatorHandle::id_of_workflow(&workflow_id), Some(id));
     assert_eq!(OperatorHandle::id_of_workflow("request:7"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_error_of_a_workflow_can_forge_a_line_of_the_log() {
+    let shop = Shop::leased().with_script(async |attempt| {
+        let fail = async || Err::<(), _>(io::Error::other(FORGED));
+        match &*attempt.order.number {
+            "step" => attempt.steps.value("read", fail).await?,
+            "name" => {
+                drop(attempt.steps.value(FORGED, fail).await);
+                attempt.steps.value("next", fail).await?;
+            }
+            "panic" => panic!("{FORGED}"),
+            _ => return Err(FORGED.into()),
+        }
+        Ok(201)
+    });
+    for (order, line) in [
+        ("step", "the step `read` has failed"),
+        ("name", "the step `next` did not run"),
+        ("panic", "the workflow has panicked"),
+        ("workflow", "an attempt of a workflow has failed"),
+    ] {
+        let (log, _guard) = Log::begin();
+        assert_eq!(shop.front().pay(order).await, "502 workflow-failed");
+        log.assert_not_forged(line);
+    }
 }
