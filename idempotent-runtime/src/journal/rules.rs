@@ -132,7 +132,7 @@ impl Journal {
     }
 
     /// True during the backoff after many failed attempts. A wait has its own rule:
-    /// [`next_check`](Self::next_check).
+    /// [`waits_for_next_check`](Self::waits_for_next_check).
     pub(crate) fn waits_after_failures(&self) -> bool {
         let workflow = self.content.workflow.as_ref();
         workflow.is_some_and(|workflow| workflow.failures >= MAX_IMMEDIATE_RETRIES)
@@ -330,21 +330,11 @@ impl Journal {
         }
     }
 
-    /// When the wait in the last step checks again. `None` if there is no such wait, if its check is
-    /// due, or if an attempt may be checking.
-    pub(crate) fn next_check(&self) -> Option<UnixMillis> {
-        let is_idle = self.waiting_step().is_some() && self.content.owner.is_none();
-        self.due_at().filter(|_| is_idle && !self.is_due())
-    }
-
-    /// Ends the ownership of an attempt that has made no check, because the next one is `due_at`.
-    pub(crate) fn keep_next_check(&mut self, due_at: UnixMillis) {
-        self.content.owner = None;
-        if let Some(workflow) = &mut self.content.workflow {
-            let is_woken = mem::take(&mut workflow.is_woken);
-            let time_left = due_at.saturating_sub(self.read_at).max(0);
-            workflow.backoff_ms = if is_woken { 0 } else { time_left };
-        }
+    /// True if the last step is a wait whose next check is not due, and no attempt may be checking.
+    pub(crate) fn waits_for_next_check(&self) -> bool {
+        self.waiting_step().is_some()
+            && self.content.owner.is_none()
+            && self.due_at().is_some_and(|due| due > self.read_at)
     }
 
     /// Makes the wait in the last step check again, now and a few more times. Returns false if it

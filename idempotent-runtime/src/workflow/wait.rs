@@ -159,7 +159,7 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
             response: Mutex::new(response),
             late_at: (!is_late).then_some(late_at),
         });
-        if !step.steps.attempt.is_check_due() {
+        if step.steps.attempt.is_read_only() {
             return Err(step.error(StepErrorKind::Waiting, "has no result yet"));
         }
 

@@ -196,6 +196,16 @@ async fn the_clock_of_the_store_decides_whether_a_step_runs_again() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_waiting_client_gets_its_pending_response_after_the_clock_was_set_back() {
+    let store = ManualClockStore::at(START);
+    let front = Shop::on(Arc::clone(&store)).with_defaults().front();
+    for now in [START, START - 1, START - HOUR_MS] {
+        *store.now.lock() = now;
+        assert_eq!(front.pay("a").await, "202 unfinished");
+    }
+}
+
 async fn charge_while_the_clock_is_two_hours_ahead() -> (Arc<ManualClockStore>, Shop) {
     let store = ManualClockStore::at(START + 2 * HOUR_MS);
     let shop = Shop::on(Arc::clone(&store));

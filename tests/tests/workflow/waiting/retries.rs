@@ -1,18 +1,23 @@
-//! The retries of a client neither cause nor postpone the checks of a wait, and repeat a failing call
-//! only a few times.
+//! The retries of a client neither cause nor postpone the checks of a wait, do not disturb an
+//! operator, and repeat a failing call only a few times.
 
 use std::time::Duration;
 
+use idempotent_runtime::testing::{Fault, Operation};
 use idempotent_tests::{
     provider::Plan,
+    service::LEASE,
     shop::{
         Shop,
         checkout::SHIPPED,
         pending::PAID_AND_SHIPPED,
-        waiting::{HOUR, MINUTE, SECOND, WORKER_INTERVAL},
+        waiting::{HOUR, MINUTE, SECOND, WORKER_INTERVAL, key_of},
     },
 };
-use tokio::time::{Instant, advance, sleep};
+use tokio::{
+    select,
+    time::{Instant, advance, sleep, timeout},
+};
 
 pub(crate) async fn retries_cause_no_check(shop: Shop) {
     let shop = shop.waiting().without_polling();
@@ -40,6 +45,69 @@ pub(crate) async fn a_retry_does_not_swallow_a_wake_up(shop: Shop) {
     shop.provider.customer("pay", "a").await;
     assert_eq!(shop.worker().finished("a").await, SHIPPED);
     assert_eq!(shop.provider.history("a"), PAID_AND_SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_retries_without_a_pause_does_not_keep_an_operator_from_steering() {
+    const MILLISECOND: Duration = Duration::from_millis(1);
+    for is_retrying in [false, true] {
+        let shop = Shop::paused();
+        let (front, distant) = (shop.front(), shop.front());
+        let id = key_of(&front.begin("a").await);
+        for &operation in Operation::ALL {
+            front.link.always(operation, Fault::Delay(MILLISECOND));
+            let delay = Fault::Delay(10 * MILLISECOND);
+            distant.link.always(operation, delay);
+        }
+        let retries = async {
+            loop {
+                assert_eq!(front.pay("a").await, "202 unfinished");
+            }
+        };
+        select! {
+            cancelled = distant.runtime.operator().cancel(id) => cancelled.unwrap(),
+            () = retries, if is_retrying => {}
+        }
+        assert!(front.status("a").await.is_cancelled);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_before_the_next_check_writes_nothing_even_if_it_is_slow_or_its_client_leaves() {
+    let shop = Shop::paused();
+    let front = shop.front();
+    front.begin("a").await;
+    advance(10 * MINUTE).await;
+    front.begin("a").await;
+    let due_at = Instant::now() + front.due_in("a").await;
+    let writes = front.journal_writes();
+
+    let slow = front.pay_until("start", "a", Plan::WaitAtGate).await;
+    sleep(2 * LEASE).await;
+    shop.provider.open_gate();
+    assert_eq!(slow.await.unwrap(), "202 unfinished");
+    for operation in [Operation::Claim, Operation::Journal] {
+        front.link.next(operation, Fault::DelayReply(SECOND / 2));
+        drop(timeout(SECOND / 4, front.pay("a")).await);
+        sleep(SECOND).await;
+    }
+    assert_eq!(front.journal_writes(), writes);
+    assert_eq!(Instant::now() + front.due_in("a").await, due_at);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_that_gets_no_slot_writes_nothing() {
+    let shop = Shop::leased().with_settings(|settings| settings.max_in_flight(1));
+    let front = shop.front();
+    front.fail_at("charge", "a", Plan::LoseReply).await;
+    let running = front.pay_until("charge", "b", Plan::WaitAtGate).await;
+    let writes = front.journal_writes();
+    assert_eq!(front.pay("a").await, "503 overloaded");
+    assert_eq!(front.journal_writes(), writes);
+
+    shop.provider.open_gate();
+    assert_eq!(running.await.unwrap(), "201");
+    assert_eq!(front.pay("a").await, "201");
 }
 
 #[tokio::test(start_paused = true)]

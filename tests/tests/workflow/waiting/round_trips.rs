@@ -13,7 +13,7 @@ use idempotent_tests::{
 };
 
 /// Sends commands through a replica without a worker, and counts them at the proxy.
-async fn assert_round_trips(shop: &Shop, proxy: &Proxy, expected_for_retry: usize) {
+async fn assert_round_trips(shop: &Shop, proxy: &Proxy, expected_for_claim: usize) {
     let shop = shop.waiting().without_polling();
     let front = shop.with_script(wait_and_ship).front();
     // Loading a script, preparing a statement and the background tasks add round trips in some
@@ -40,29 +40,29 @@ async fn assert_round_trips(shop: &Shop, proxy: &Proxy, expected_for_retry: usiz
     }
     let [start, taken, retry, wake, woken, unknown, malformed, check] = cheapest;
     assert_eq!((start, taken), (1, 1));
-    assert_eq!([retry, check], [expected_for_retry; 2]);
+    assert_eq!((retry, check), (expected_for_claim, expected_for_claim + 3));
     assert_eq!((wake, woken, unknown, malformed), (2, 1, 1, 0));
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn on_redis_start_needs_one_round_trip_wake_two_and_a_retry_five() {
+async fn on_redis_start_needs_one_round_trip_wake_two_and_a_check_five() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.address().parse().unwrap());
     let url = format!("redis://{}", proxy.address());
     let store = RedisStore::connect(&url, "tests").await.unwrap();
     // A claim that finds a journal is repeated as a script, which also reads the time.
-    assert_round_trips(&Shop::on(store), &proxy, 5).await;
+    assert_round_trips(&Shop::on(store), &proxy, 2).await;
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn on_postgres_start_needs_one_round_trip_wake_two_and_a_retry_four() {
+async fn on_postgres_start_needs_one_round_trip_wake_two_and_a_check_four() {
     let database = PostgresDatabase::new().await;
     PostgresStore::migrate(&database.pool(1)).await.unwrap();
     let (proxy, pool) = proxied(database.url(), 1);
     let store = PostgresStore::new(pool, "tests").await.unwrap();
-    assert_round_trips(&Shop::on(store), &proxy, 4).await;
+    assert_round_trips(&Shop::on(store), &proxy, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
