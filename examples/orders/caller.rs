@@ -1,5 +1,5 @@
-//! Identifies the caller. FOR THE EXAMPLE ONLY: anybody who sends `Authorization: Bearer alice`
-//! counts as Alice. A real service verifies the token first.
+//! Identifies the caller. This example knows only two tokens. A real service verifies a session or
+//! a signed token.
 
 use std::net::SocketAddr;
 
@@ -21,10 +21,10 @@ pub(crate) async fn identify(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let name = match bearer(request.headers()) {
+    let name = match authenticate(request.headers()) {
         Ok(Some(name)) => {
-            request.extensions_mut().insert(Subject::new(&name));
-            name
+            request.extensions_mut().insert(Subject::new(name));
+            name.to_owned()
         }
         // The runtime identifies this caller by the address, because of `Caller::peer()`.
         Ok(None) => peer.ip().to_canonical().to_string(),
@@ -34,19 +34,15 @@ pub(crate) async fn identify(
     next.run(request).await
 }
 
-fn bearer(headers: &HeaderMap) -> Result<Option<String>, (StatusCode, &'static str)> {
-    let Some(value) = headers.get(header::AUTHORIZATION) else {
-        return Ok(None);
-    };
-    value
-        .to_str()
-        .ok()
-        .and_then(|value| value.strip_prefix("Bearer "))
-        .map(str::trim)
-        .filter(|name| !name.is_empty())
-        .map(|name| Some(name.to_owned()))
-        .ok_or((
+/// Returns the name of the user, or `None` for a guest.
+fn authenticate(headers: &HeaderMap) -> Result<Option<&'static str>, (StatusCode, &'static str)> {
+    match headers.get(header::AUTHORIZATION) {
+        None => Ok(None),
+        Some(token) if token == "Bearer alice" => Ok(Some("alice")),
+        Some(token) if token == "Bearer bob" => Ok(Some("bob")),
+        Some(_) => Err((
             StatusCode::UNAUTHORIZED,
-            "send `Authorization: Bearer <your name>`, or no such header",
-        ))
+            "send `Authorization: Bearer alice` or `Bearer bob`, or no such header",
+        )),
+    }
 }

@@ -22,7 +22,9 @@ pub(crate) struct Form {
 }
 
 // A refund can stay open for days, and a subject may have only five open workflows. So the subject
-// includes the order, and the pending refunds of other orders do not block an agent.
+// includes the order, and the pending refunds of other orders do not block an agent. The login
+// verifies the agent. The order comes from the path, so each order counts as a new caller with
+// limits of its own. Do this only for your own staff.
 #[idempotent(workflow, subject = format!("support:{}:order:{}", agent.id, order))]
 pub(crate) async fn refund(
     agent: SupportAgent,

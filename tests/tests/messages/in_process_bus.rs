@@ -13,7 +13,10 @@ use idempotent_runtime::messages::{
     Consumer, Delivery, Event, Failure, InProcessBus, Inbox, Message, MessageBusSettings,
     NoopInbox, Relay,
 };
-use idempotent_tests::{log::Log, wait::eventually};
+use idempotent_tests::{
+    log::{FORGED, Log},
+    wait::eventually,
+};
 use serde::Deserialize;
 use sqlx::{Postgres, postgres::PgPoolOptions};
 use tokio::time::sleep;
@@ -360,6 +363,27 @@ async fn a_consumer_without_its_table_is_logged() {
     let logged = log.with("no such table");
     let warnings = logged.iter().filter(|line| line.starts_with("WARN the"));
     assert_eq!(warnings.count(), 1, "{logged:#?}");
+}
+
+#[tokio::test]
+async fn neither_a_failure_nor_the_type_of_a_message_can_forge_a_line_of_the_log() {
+    let service = MessageService::sqlite().await;
+    let placed = Message::from_event(&order(FORGED)).unwrap();
+    let (log, _guard) = Log::begin();
+    let consumer = Consumer::new(service.inbox().await, settings()).unwrap();
+    let consumer = consumer
+        .on(async |placed: Delivery<OrderPlaced>, _| Err(Failure::permanent(placed.item.clone())));
+    let bus = InProcessBus::new().try_subscribe(consumer).unwrap();
+    service.enqueue([placed]).await;
+    let relay = start(Relay::new(&service.outbox, bus));
+    let is_logged = async || !log.with("is now a dead letter").is_empty();
+    eventually("the event is a dead letter", is_logged).await;
+    relay.stop().await;
+    log.assert_not_forged("is now a dead letter");
+
+    // The outbox rejects such a type, but another producer can send it through a broker.
+    tracing::warn!("the {} has arrived", Message::new("1", FORGED, "{}"));
+    log.assert_not_forged("has arrived");
 }
 
 async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(
