@@ -249,6 +249,9 @@ impl Journal {
             let time_left = clock::from_millis(step.retry_deadline() - self.read_at);
             max_backoff.min(MIN_BACKOFF.max(time_left / 2))
         });
+        // The retries of a client count as failures too. Without this limit, they would double the
+        // backoff to minutes within a few seconds.
+        let longest_backoff = MIN_BACKOFF + self.time_without_progress();
         let Some(workflow) = &mut self.content.workflow else {
             return;
         };
@@ -259,8 +262,8 @@ impl Journal {
             workflow.last_error = Some(shorten(failure.message, MAX_ERROR_CHARS));
             workflow.lost_attempts = 0;
             workflow.failures = workflow.failures.saturating_add(1);
-            workflow.backoff_ms =
-                clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures));
+            let backoff = clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures);
+            workflow.backoff_ms = clock::to_millis(backoff.min(longest_backoff));
             workflow.parked = match failure.park_reason {
                 Some(ParkReason::NeedsDecision) if !is_in_doubt => None,
                 reason => reason,
@@ -270,6 +273,14 @@ impl Journal {
             workflow.backoff_ms = 0;
         }
         self.park_if_undecided();
+    }
+
+    /// The time since the last step that has ended, or since the opening. If the clock was set back
+    /// behind that moment, the distance counts, so that the backoff does not stay at its minimum.
+    fn time_without_progress(&self) -> Duration {
+        let ended = self.content.steps.iter().rfind(|step| step.has_ended());
+        let since = ended.map_or(self.opened_at, |step| step.last_try);
+        Duration::from_millis(since.map_or(0, |since| self.read_at.abs_diff(since)))
     }
 
     /// If the clock was set back behind the first try of a step in doubt, makes sure that its key

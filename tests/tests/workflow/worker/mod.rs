@@ -4,6 +4,7 @@ mod finishing;
 mod lifecycle;
 mod attempts;
 mod schedule;
+mod outages;
 mod slow_index;
 mod versions;
 mod parking;

@@ -168,7 +168,9 @@ async fn a_resume_or_a_decision_makes_a_journal_due_now() {
             settings.workflows(|workflows| workflows.max_backoff(Duration::from_hours(1)))
         });
     let front = shop.front();
+    // Only a workflow that has been failing for some time gets a long backoff.
     for order in ["resumed", "decided"].repeat(10) {
+        sleep(Duration::from_secs(30)).await;
         front.fail_at("ship", order, Plan::ServerError).await;
     }
     let _worker = shop.worker();

@@ -123,7 +123,9 @@ async fn journals_that_wait_or_are_paused_cost_the_worker_nothing() {
             .await
             .unwrap();
     }
+    // Only a workflow that has been failing for some time gets a long backoff.
     for _ in 0..10 {
+        sleep(10 * SECOND).await;
         front.abandon("waiting-", 10).await;
     }
     let (worker, idle) = (shop.worker(), Shop::leased().worker());
