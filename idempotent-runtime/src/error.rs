@@ -49,6 +49,9 @@ pub enum ErrorKind {
     /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body
     /// is a stream that can be sent only once.
     Request,
+    /// The module `client` cannot connect, but an earlier call with the same request may have taken
+    /// effect. The source is the connection error.
+    OutcomeUnknown,
     /// An id, version, cursor, input or message is malformed, or a decision does not fit its
     /// journal.
     InvalidArgument,

@@ -107,10 +107,15 @@ impl HttpAttempt {
         }
     }
 
-    /// True if a server may have received this attempt.
-    pub(super) fn may_be_received(&self, request_url: &Url) -> bool {
+    /// False only if this attempt has not reached a server, or the server has rejected it.
+    pub(super) fn may_have_taken_effect(&self, request_url: &Url) -> bool {
         match &self.result {
-            Ok(_) => true,
+            // A proxy can send a 408 for a request that it has passed on. A 409 can mean that the
+            // server still works on this key.
+            Ok(response) => {
+                let status = response.status();
+                !status.is_client_error() || matches!(status.as_u16(), 408 | 409)
+            }
             // The error is about an invalid URL. If this URL comes from a redirect, a server has
             // received the request.
             Err(error) if error.is_builder() => error.url() != Some(request_url),
@@ -124,7 +129,7 @@ impl HttpAttempt {
             // Cloudflare answers 520 and 524 if the server behind it has answered badly or too
             // late.
             Ok(response) => matches!(response.status().as_u16(), 408 | 502 | 504 | 520 | 524),
-            Err(_) => self.may_be_received(request_url),
+            Err(_) => self.may_have_taken_effect(request_url),
         }
     }
 
@@ -145,24 +150,24 @@ impl HttpAttempt {
         self.result.as_ref().is_err_and(Error::is_timeout)
     }
 
-    /// Returns this attempt if it has a 5xx, which leaves the outcome as open as a timeout does. A
-    /// body that was not read to its end is replaced with an error, because it would keep its
-    /// connection open during the next attempt.
-    pub(super) fn keep_server_error(self) -> Option<Self> {
-        let mut response = self
-            .result
-            .ok()
-            .filter(|response| response.status().is_server_error())?;
-        let length = response.content_length();
-        if length.is_none_or(|length| length > MAX_BODY_BYTES as u64) {
+    pub(super) fn is_server_error(&self) -> bool {
+        let response = self.result.as_ref();
+        response.is_ok_and(|response| response.status().is_server_error())
+    }
+
+    /// Replaces a body that was not read to its end with an error, because it would keep its
+    /// connection open during the next attempts.
+    pub(super) fn without_unread_body(self) -> Self {
+        let result = self.result.map(|response| {
+            let length = response.content_length();
+            if length.is_some_and(|length| length <= MAX_BODY_BYTES as u64) {
+                return response;
+            }
             let error = io::Error::other("the body was dropped, because the request was retried");
             let frames = stream::iter([Err::<Frame<Bytes>, _>(error)]);
-            response = map_body(response, |_| Body::wrap(StreamBody::new(frames)));
-        }
-        Some(Self {
-            result: Ok(response),
-            decision: self.decision,
-        })
+            map_body(response, |_| Body::wrap(StreamBody::new(frames)))
+        });
+        Self { result, ..self }
     }
 
     /// The delay that the server asks for in `Retry-After`. `None` if the header is missing or

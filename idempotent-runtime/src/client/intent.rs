@@ -1,6 +1,6 @@
 //! A request that is stored before it is sent, so that a restarted process can send it again.
 
-use std::{error::Error as StdError, fmt};
+use std::{error::Error as StdError, fmt, sync::Arc};
 
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, header};
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     retry::{KEY_HEADER, find_key},
-    unfinished::LostAt,
+    unfinished::EarlierAttempts,
 };
 use crate::{
     clock,
@@ -91,7 +91,7 @@ pub struct Intent {
     url: Url,
     headers: HeaderMap,
     body: Option<Bytes>,
-    lost_at: LostAt,
+    earlier: Arc<Mutex<EarlierAttempts>>,
 }
 
 impl Intent {
@@ -127,7 +127,7 @@ impl Intent {
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
             body,
-            lost_at: LostAt::default(),
+            earlier: Arc::default(),
         })
     }
 
@@ -136,7 +136,7 @@ impl Intent {
     pub fn keyed(self, key: IdempotencyKey) -> Self {
         Self {
             key,
-            lost_at: LostAt::default(),
+            earlier: Arc::default(),
             ..self
         }
     }
@@ -204,7 +204,7 @@ impl Sealed for ClientWithMiddleware {}
 impl ClientExt for ClientWithMiddleware {
     async fn send(&self, intent: &Intent) -> Result<Response, reqwest_middleware::Error> {
         let mut extensions = Extensions::new();
-        extensions.insert(LostAt::clone(&intent.lost_at));
+        extensions.insert(Arc::clone(&intent.earlier));
         self.execute_with_extensions(intent.request(), &mut extensions)
             .await
     }
@@ -282,7 +282,10 @@ impl TryFrom<StoredIntent> for Intent {
             body: stored.body.map(Bytes::from),
             // Another process may have sent this request a moment ago, and the server may still
             // work on it. So the client retries a 409 for a while after this time.
-            lost_at: Mutex::new(Some(clock::now())).into(),
+            earlier: Arc::new(Mutex::new(EarlierAttempts {
+                lost_at: Some(clock::now()),
+                is_in_doubt: true,
+            })),
         })
     }
 }

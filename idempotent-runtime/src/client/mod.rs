@@ -115,9 +115,19 @@
 //! exponential backoff.
 //!
 //! At the [deadline](Retry::deadline), or after the last of the [attempts](Retry::attempts), the
-//! client returns the last response or error. If it is not [final](ResponseExt::is_final), you can
-//! send the request again later, with the same key. For that, use your own key or an [`Intent`],
-//! because each new call gets a new key.
+//! client gives up, and returns a response that is not [final](ResponseExt::is_final), or an error.
+//! You can send the request again later, with the same key. For that, use your own key or an
+//! [`Intent`], because each new call gets a new key.
+//!
+//! Usually you get the result of the last attempt. But suppose that the first attempt takes effect
+//! and times out, and the last one cannot connect or gets a 429. That would look as if nothing had
+//! happened. So the client returns the last attempt that may have taken effect, here the timeout.
+//!
+//! An earlier call can leave such a doubt too, if an [`Intent`] or another middleware sends the
+//! request again. An intent that was deserialized always counts as sent before. A connection error
+//! then has the kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown), and its `is_connect()`
+//! is false. The client knows nothing about other calls with your own key. And a response that is
+//! not final, such as a 401, says nothing about the attempts before it.
 //!
 //! A request whose body is a stream is rejected before it is sent, because a stream can be sent
 //! only once.

@@ -106,8 +106,8 @@ impl Retry {
 
     /// How long all attempts may take together, including the backoffs between them. Default 2 min.
     ///
-    /// An attempt that still runs at the deadline is stopped. If the attempt before it had a
-    /// 5xx, such as a 503, you get this response instead of a timeout. The stopped attempt may
+    /// An attempt that still runs at the deadline is stopped. If an earlier attempt had a 5xx,
+    /// such as a 503, you may get this response instead of a timeout. The stopped attempt may
     /// still take effect. The client does not retry if the backoff would end after the deadline. If
     /// another middleware of the client waits, the call can end after the deadline.
     ///
@@ -205,7 +205,7 @@ impl Middleware for Retry {
         let id = RequestId::of(&request);
         let Unfinished {
             random_key,
-            lost_at,
+            earlier,
         } = id.begin(extensions);
         let key = self
             .add_key(&mut request, extensions, random_key)
@@ -213,9 +213,9 @@ impl Middleware for Retry {
         let key_end = key.as_ref().map(key_end);
         let timeout = request.timeout().copied().unwrap_or(self.timeout);
         let start = clock::now();
-        let mut may_be_received = lost_at.lock().is_some();
         let mut attempts = 0;
-        let mut previous = None;
+        // The last attempt of this call that may have taken effect.
+        let mut in_doubt: Option<HttpAttempt> = None;
         loop {
             attempts += 1;
             let mut copy = copy(&request).map_err(Error::middleware)?;
@@ -225,8 +225,8 @@ impl Middleware for Retry {
             // The caller may drop this future during the attempt. Then the server may still work on
             // the attempt, and the next call must know this. So `lost_at` is set now, to the latest
             // time at which the attempt can end.
-            let earlier = lost_at.lock().replace(clock::after(timeout));
-            let is_server_busy = earlier.is_some_and(|end| end.elapsed() < timeout);
+            let lost_at = earlier.lock().lost_at.replace(clock::after(timeout));
+            let is_server_busy = lost_at.is_some_and(|end| end.elapsed() < timeout);
             let context = AttemptContext {
                 replay_header: &self.replay_header,
                 has_key: key.is_some(),
@@ -235,28 +235,50 @@ impl Middleware for Retry {
             let response = next.clone().run(copy, extensions);
             let attempt = HttpAttempt::of(response, context).await;
             let is_lost = attempt.is_lost(request.url());
-            *lost_at.lock() = if is_lost { Some(clock::now()) } else { earlier };
-            may_be_received |= attempt.may_be_received(request.url());
+            let leaves_doubt = attempt.may_have_taken_effect(request.url());
+            earlier.lock().is_in_doubt |= leaves_doubt;
+            earlier.lock().lost_at = if is_lost { Some(clock::now()) } else { lost_at };
 
             let backoff = self.next_backoff(attempts, &attempt);
             let time_needed = start.elapsed().saturating_add(backoff);
             let is_over = attempts >= self.attempts || time_needed >= self.deadline;
-            if attempt.decision != RetryDecision::Retry || is_over {
-                if attempt.decision == RetryDecision::Retry || attempt.is_error() {
-                    log_end(&request, key_end, &attempt, attempts, may_be_received);
+            if attempt.decision == RetryDecision::Retry && !is_over {
+                log_retry(&request, key_end, &attempt, attempts, backoff);
+                if leaves_doubt {
+                    in_doubt = Some(attempt.without_unread_body());
                 }
-                if attempt.is_final_success() {
-                    id.finish(extensions);
-                }
-                let is_stopped = attempt.is_timeout() && start.elapsed() >= self.deadline;
-                let last = previous.filter(|_| is_stopped).unwrap_or(attempt);
-                return last.finish(attempts, &self.replay_header);
+                sleep(backoff).await;
+                continue;
             }
-            log_retry(&request, key_end, &attempt, attempts, backoff);
-            previous = attempt.keep_server_error();
-            sleep(backoff).await;
+
+            // A request without a key, such as a GET, has no effect.
+            let may_have_effect = key.is_some() && earlier.lock().may_have_taken_effect();
+            let gives_up = attempt.decision == RetryDecision::Retry || attempt.is_error();
+            if gives_up {
+                log_end(&request, key_end, &attempt, attempts, may_have_effect);
+            }
+            if attempt.is_final_success() {
+                id.finish(extensions);
+            }
+            let hides_doubt = gives_up && may_have_effect && !leaves_doubt;
+            let is_stopped = attempt.is_timeout() && start.elapsed() >= self.deadline;
+            let reported = in_doubt
+                .filter(|in_doubt| hides_doubt || (is_stopped && in_doubt.is_server_error()))
+                .unwrap_or(attempt);
+            return match reported.finish(attempts, &self.replay_header) {
+                Err(error) if error.is_connect() && may_have_effect => Err(outcome_unknown(error)),
+                result => result,
+            };
         }
     }
+}
+
+/// Wraps a connection error, which alone would say that the request has never left.
+fn outcome_unknown(connection_error: Error) -> Error {
+    let message = "the client cannot connect, but an earlier call with this request may have taken \
+        effect: use the same key if you send it again";
+    let error = error::Error::new(ErrorKind::OutcomeUnknown, message);
+    Error::middleware(error.with_source(connection_error))
 }
 
 /// Returns the key in the header `name`.
@@ -311,7 +333,7 @@ fn log_end(
     key: Option<&str>,
     attempt: &HttpAttempt,
     attempts: u32,
-    may_be_received: bool,
+    may_have_effect: bool,
 ) {
     let method = request.method();
     let host = request.url().host_str();
@@ -320,7 +342,7 @@ fn log_end(
         RetryDecision::Retry => "the deadline or the maximum number of attempts is reached",
         _ => "the error is final",
     };
-    let effect = if may_be_received && key.is_some() {
+    let effect = if may_have_effect {
         ": the request may have taken effect, so use the same key if you send it again"
     } else {
         ""

@@ -9,9 +9,21 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{clock::Instant, key::IdempotencyKey};
 
-/// The end of the last attempt without a response. The server may still work on this attempt, and
-/// answer the next one with a 409. So the client retries a 409 for a while after this time.
-pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
+/// What is known about the earlier attempts of a request. All calls with this request share it.
+#[derive(Default)]
+pub(super) struct EarlierAttempts {
+    /// The end of the last attempt without a response. The server may still work on this attempt,
+    /// and answer the next one with a 409. So the client retries a 409 for a while after this time.
+    pub(super) lost_at: Option<Instant>,
+    /// True after an attempt whose result does not rule out an effect, such as a 500.
+    pub(super) is_in_doubt: bool,
+}
+
+impl EarlierAttempts {
+    pub(super) fn may_have_taken_effect(&self) -> bool {
+        self.is_in_doubt || self.lost_at.is_some()
+    }
+}
 
 /// What must be equal if a request is sent again. Its headers may differ, such as a new token.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -26,7 +38,7 @@ pub(super) struct RequestId {
 pub(super) struct Unfinished {
     /// Used unless the caller has chosen a key.
     pub(super) random_key: IdempotencyKey,
-    pub(super) lost_at: LostAt,
+    pub(super) earlier: Arc<Mutex<EarlierAttempts>>,
 }
 
 /// An extension, which all requests of one call share, also a request that refreshes a token.
@@ -45,11 +57,11 @@ impl RequestId {
 
     /// Returns what is known about this request, and remembers it if it is new.
     pub(super) fn begin(&self, extensions: &mut Extensions) -> Unfinished {
-        let of_intent = extensions.get::<LostAt>().cloned();
+        let of_intent = extensions.get::<Arc<Mutex<EarlierAttempts>>>().cloned();
         let UnfinishedRequests(requests) = extensions.get_or_insert_default();
         let request = requests.entry(self.clone()).or_insert_with(|| Unfinished {
             random_key: IdempotencyKey::unique(),
-            lost_at: of_intent.unwrap_or_default(),
+            earlier: of_intent.unwrap_or_default(),
         });
         request.clone()
     }

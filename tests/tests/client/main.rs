@@ -13,6 +13,7 @@ mod outcome;
 #[cfg(feature = "servers")]
 mod permanent;
 mod limit;
+mod doubt;
 mod backoff;
 mod log;
 mod handler;

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    task::JoinHandle,
+    task::{JoinHandle, yield_now},
     time::Instant,
 };
 
@@ -76,13 +76,31 @@ pub(crate) struct Server {
 impl Server {
     /// A server with this script. It repeats the last act forever.
     pub(crate) async fn new(script: impl IntoIterator<Item = Act>) -> Self {
+        Self::with_connections(script, usize::MAX).await
+    }
+
+    /// A server that refuses connections after these acts. Each act has its own connection.
+    pub(crate) async fn stopping_after(script: &[Act]) -> Self {
+        let closing = script.iter().cloned().map(|act| match act {
+            Act::Answer(status, headers, body) => {
+                Act::Answer(status, format!("connection: close\n{headers}"), body)
+            }
+            other => other,
+        });
+        let server = Self::with_connections(closing, script.len()).await;
+        // A server without acts closes its port now.
+        yield_now().await;
+        server
+    }
+
+    async fn with_connections(script: impl IntoIterator<Item = Act>, connections: usize) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let script = Arc::new(Mutex::new(VecDeque::from_iter(script)));
         let attempts = Arc::default();
         let (acts, seen) = (Arc::clone(&script), Arc::clone(&attempts));
         let task = tokio::spawn(async move {
-            for connection in 0.. {
+            for connection in 0..connections {
                 let (stream, _) = listener.accept().await.unwrap();
                 tokio::spawn(serve(
                     stream,

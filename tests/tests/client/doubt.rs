@@ -1,0 +1,99 @@
+//! If an attempt may have taken effect, the result of a call does not say that nothing has happened.
+
+use idempotent_runtime::{
+    ErrorKind,
+    client::{ClientExt as _, Intent, ResponseExt as _},
+};
+use reqwest::Response;
+use reqwest_middleware::{Error, Result};
+
+use crate::{
+    client, millis, quick,
+    server::{Act, Server, problem, status},
+};
+
+/// The server stops after these acts, so the last two attempts cannot connect.
+async fn post_until_server_stops(acts: &[Act]) -> Result<Response> {
+    let server = Server::stopping_after(acts).await;
+    let attempts = u32::try_from(acts.len()).unwrap() + 2;
+    let client = client(quick().attempts(attempts).timeout(millis(500)));
+    client.post(server.url()).send().await
+}
+
+fn intent(server: &Server) -> Intent {
+    let request = reqwest::Client::new().post(server.url()).build();
+    Intent::new(&request.unwrap()).unwrap()
+}
+
+#[track_caller]
+fn assert_outcome_unknown(error: &Error) {
+    assert!(!error.is_connect(), "{error:?}");
+    let kind = match error {
+        Error::Middleware(error) => error.downcast_ref().map(idempotent_runtime::Error::kind),
+        Error::Reqwest(_) => None,
+    };
+    assert_eq!(kind, Some(ErrorKind::OutcomeUnknown), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_connection_error_does_not_replace_a_timeout() {
+    let acts = [status(500), Act::Silence, status(429)];
+    let error = post_until_server_stops(&acts).await.unwrap_err();
+    assert!(error.is_timeout() && !error.is_connect(), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_connection_error_does_not_replace_a_response_that_leaves_a_doubt() {
+    for (expected, act) in [
+        (500, status(500)),
+        (408, status(408)),
+        (409, problem(409, "in-flight")),
+    ] {
+        let acts = [Act::Close, act, status(429)];
+        let response = post_until_server_stops(&acts).await.unwrap();
+        assert_eq!(response.status(), expected);
+        assert_eq!((response.attempts(), response.is_final()), (5, false));
+    }
+}
+
+#[tokio::test]
+async fn a_last_429_does_not_replace_a_doubt() {
+    let server = Server::new([status(500), status(429)]).await;
+    let response = client(quick().attempts(3)).post(server.url()).send().await;
+    assert_eq!(response.unwrap().status(), 500);
+}
+
+#[tokio::test]
+async fn a_connection_error_stays_if_nothing_can_have_happened() {
+    let error = post_until_server_stops(&[status(429)]).await.unwrap_err();
+    assert!(error.is_connect(), "{error:?}");
+
+    let server = Server::stopping_after(&[status(500)]).await;
+    let read = client(quick().attempts(2)).get(server.url()).send().await;
+    assert!(read.unwrap_err().is_connect());
+
+    let (client, unsent) = (client(quick().attempts(1)), intent(&server));
+    for _ in 0..2 {
+        assert!(client.send(&unsent).await.unwrap_err().is_connect());
+    }
+}
+
+#[tokio::test]
+async fn the_doubt_of_an_earlier_call_is_no_connection_error() {
+    let client = client(quick().attempts(2));
+    for act in [Act::Close, status(500)] {
+        let server = Server::stopping_after(&[act, status(401)]).await;
+        let intent = intent(&server);
+        assert_eq!(client.send(&intent).await.unwrap().status(), 401);
+        assert_outcome_unknown(&client.send(&intent).await.unwrap_err());
+    }
+}
+
+#[tokio::test]
+async fn an_earlier_process_may_have_sent_a_stored_intent() {
+    let server = Server::stopping_after(&[]).await;
+    let stored = serde_json::to_string(&intent(&server)).unwrap();
+    let intent = serde_json::from_str(&stored).unwrap();
+    let sent = client(quick().attempts(1)).send(&intent).await;
+    assert_outcome_unknown(&sent.unwrap_err());
+}
