@@ -1,6 +1,8 @@
 //! Logs and counts what happens to requests. The log shows the handler and the storage key, which
 //! is a digest. It never shows what a client has sent.
 
+use std::time::Duration;
+
 use super::Request;
 use crate::{error::StoreError, key::Fingerprint, store::claim_rules::CompleteOutcome};
 
@@ -52,6 +54,15 @@ pub(super) fn claim_lost(request: &Request, reason: &str) {
         "a running handler has lost its claim, so a retry can run at the same time: {reason}. Look \
          for a duplicate write, unless the handler has all its effects in its own transaction. \
          Raise `lease` if this happens again"
+    );
+}
+
+pub(super) fn still_running(request: &Request, time: Duration) {
+    log!(
+        warn,
+        request,
+        "a handler is still running after {time:?}, which is ten times its `lease`, and its retries \
+         may get a 409 until it ends: if it hangs, give each of its calls a timeout"
     );
 }
 

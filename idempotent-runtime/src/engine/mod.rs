@@ -328,6 +328,17 @@ impl Request {
         })
     }
 
+    /// Runs the handler, and logs one warning if it seems to hang. Nothing else would show that,
+    /// because a running handler keeps its claim without a limit.
+    pub(crate) async fn watch<T>(&self, mut handler: impl Future<Output = T> + Unpin) -> T {
+        let limit = self.policy.lease * 10;
+        if let Ok(output) = timeout(limit, &mut handler).await {
+            return output;
+        }
+        events::still_running(self, limit);
+        handler.await
+    }
+
     /// The store of the runtime.
     pub(crate) fn store(&self) -> &dyn Store {
         self.engine.store()

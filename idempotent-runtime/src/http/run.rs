@@ -6,7 +6,7 @@ use std::{
     marker::PhantomData,
     ops::Deref,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
 };
@@ -351,8 +351,9 @@ where
             self.running = Some(match start {
                 Start::Plain => Running::Plain(handler.future),
                 Start::Keyed { request, keyed } => {
-                    let run = async |request: Arc<_>, lease, keyed| {
-                        finish(&request, lease, keyed, handler.run().await).await
+                    let run = async |request: Arc<engine::Request>, lease, keyed| {
+                        let returned = request.watch(pin!(handler.run())).await;
+                        finish(&request, lease, keyed, returned).await
                     };
                     Running::Guarded(run_with_key(request, keyed, || None, run).boxed())
                 }

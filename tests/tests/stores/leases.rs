@@ -1,13 +1,14 @@
 //! A key belongs to the request that is running, and not for much longer than its replica lives.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::testing::Fault;
 use idempotent_tests::{
     http::until,
+    log::Log,
     service::{Run, Service},
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// The shortest lease that a service can have.
 const LEASE: Duration = Duration::from_secs(1);
@@ -78,4 +79,32 @@ pub(crate) async fn a_late_failure_does_not_free_the_key_of_another_run(service:
     let retry = service.replica().send("/", "tea").await;
     retry.assert_replayed(201);
     assert_eq!((service.runs.count(), second.body), (2, retry.body));
+}
+
+pub(crate) async fn a_handler_that_hangs_is_logged_once_and_keeps_its_key(service: Service) {
+    let (log, _guard) = Log::begin();
+    let settings = service.settings.clone().lease(LEASE).wait(Duration::ZERO);
+    let replica = service
+        .replica_with(settings)
+        .next_run(Run::new().waits_at_gate());
+    let hanging = replica.spawn("/", "tea");
+    let job = async || {
+        sleep(30 * LEASE).await;
+        Ok::<_, Infallible>(())
+    };
+    let runtime = replica.runtime.clone();
+    tokio::spawn(async move { runtime.once("job", Duration::from_hours(1), job).await });
+
+    sleep(LEASE * 19 / 2).await;
+    assert_eq!(log.with("still running"), [""; 0]);
+    for time in [LEASE, 30 * LEASE] {
+        sleep(time).await;
+        let warnings = log.with("WARN a handler is still running after 10s");
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].contains("handler="), "{warnings:?}");
+        replica.send("/", "tea").await.assert_fresh(409);
+    }
+    replica.open_gate();
+    hanging.await.unwrap().assert_fresh(201);
+    assert_eq!(service.runs.count(), 1);
 }

@@ -60,6 +60,11 @@ idempotent_tests::stores! {
         duplicates::another_body_is_rejected_while_the_first_request_is_running,
     }
 
+    // This needs a paused clock.
+    [memory, leased, cache_and_lock] => {
+        leases::a_handler_that_hangs_is_logged_once_and_keeps_its_key,
+    }
+
     // A cache has no journals.
     [memory, leased, redis, postgres, sqlite]
     encrypted [memory, leased, redis, postgres, sqlite] => {

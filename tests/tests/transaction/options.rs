@@ -1,4 +1,4 @@
-//! The option `key` and unknown outcomes in a handler with a transaction.
+//! The option `key`, the `lease` and unknown outcomes in a handler with a transaction.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,14 +8,16 @@ use axum::{
     routing::post as on_post,
 };
 use idempotent_runtime::{
-    Tx, Verdict, idempotent,
+    Caller, IdempotencyRuntime, Settings, SqliteStore, Tx, Verdict, idempotent,
     operator::{Decision, KeyState},
 };
 use idempotent_tests::{
     by_key::ByKey as _,
     http::{Reply, keyed, post, send},
+    log::Log,
     postgres::{PostgresDatabase, proxied},
     proxy::Proxy,
+    sqlite::SqliteFile,
     wait::eventually,
 };
 use sqlx::{Postgres, Sqlite};
@@ -201,4 +203,30 @@ async fn an_unknown_outcome_is_stored_after_an_outage() {
 async fn pay_and_cut(_tx: Tx<Postgres>, Extension(proxy): Extension<Arc<Proxy>>) -> StatusCode {
     proxy.cut();
     StatusCode::GATEWAY_TIMEOUT
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+async fn a_handler_that_hangs_in_its_transaction_is_logged() {
+    #[idempotent(transaction)]
+    async fn hang(_tx: Tx<Sqlite>) {
+        std::future::pending::<()>().await;
+    }
+
+    let (log, _guard) = Log::begin();
+    let file = SqliteFile::new();
+    SqliteStore::migrate(&file.pool()).await.unwrap();
+    let store = SqliteStore::new(file.pool(), "tests").await.unwrap();
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .settings(Settings::default().lease(Duration::from_secs(1)))
+        .store(store);
+    let app = Router::new().route("/", on_post(hang));
+    let app = app.layer(Extension(runtime.build().unwrap()));
+    tokio::spawn(async move { send(&app, keyed("/", "k", "")).await });
+
+    eventually("the handler is logged", async || {
+        !log.with("still running").is_empty()
+    })
+    .await;
+    assert!(log.with("still running")[0].contains("hang"));
 }
