@@ -44,19 +44,25 @@ struct User {
     id: i64,
 }
 
-async fn show_form(
+/// This page must not have the form. If the form were on the page after its own redirect, the Back
+/// button would restore its fields beside a new id, and another click would save them again.
+async fn show_documents(
     State(pool): State<SqlitePool>,
     Extension(user): Extension<User>,
-) -> Result<impl IntoResponse, StatusCode> {
+) -> Result<Html<String>, StatusCode> {
     let count: i64 = sqlx::query_scalar("SELECT count(*) FROM documents WHERE owner = $1")
         .bind(user.id)
         .fetch_one(&pool)
         .await
         .map_err(|error| unavailable(&error))?;
+    let page = format!(r#"<p>Your documents: {count}</p> <a href="/">Upload a document</a>"#);
+    Ok(Html(page))
+}
+
+async fn show_form() -> impl IntoResponse {
     let form_id = Uuid::new_v4();
     let page = format!(
-        r#"<p>Your documents: {count}</p>
-        <form method="post" action="/documents" enctype="multipart/form-data">
+        r#"<form method="post" action="/documents" enctype="multipart/form-data">
             <input type="hidden" name="form_id" value="{form_id}">
             <label>Title <input name="title" required></label>
             <input type="file" name="file" required>
@@ -64,7 +70,7 @@ async fn show_form(
         </form>"#
     );
     // Each visit needs a new id. With `no-store`, the Back button would get a new one too.
-    Ok(([(CACHE_CONTROL, "private, no-cache")], Html(page)))
+    ([(CACHE_CONTROL, "private, no-cache")], Html(page))
 }
 
 #[derive(Default)]
@@ -115,7 +121,7 @@ async fn save_document(
         .execute(&mut *tx)
         .await
         .map_err(|error| unavailable(&error))?;
-    Ok((Verdict::Store, Redirect::to("/")))
+    Ok((Verdict::Store, Redirect::to("/documents")))
 }
 
 fn unavailable(error: &sqlx::Error) -> StatusCode {
@@ -126,7 +132,7 @@ fn unavailable(error: &sqlx::Error) -> StatusCode {
 const RELOAD_PAGE: &str = "<p>Your document may not be saved yet. Please reload this page in a \
     moment, and let your browser send the form again. It will be saved only once.</p>";
 const CHANGED_PAGE: &str = "<p>You have already sent this form, so your changes were not saved. \
-    Please check <a href=\"/\">your documents</a>.</p>";
+    Please check <a href=\"/documents\">your documents</a>.</p>";
 
 /// Add this to the route with `.layer(map_response(show_error_page))`.
 async fn show_error_page(response: Response) -> Response {
@@ -153,7 +159,7 @@ async fn app(pool: SqlitePool, settings: Settings) -> Result<Router, BoxError> {
     let save = post(save_document).layer(map_response(show_error_page));
     Ok(Router::new()
         .route("/", get(show_form))
-        .route("/documents", save)
+        .route("/documents", save.get(show_documents))
         .layer(DefaultBodyLimit::max(MAX_UPLOAD_BYTES))
         .layer(Extension(runtime))
         // This stands for your authentication, with its protection against cross-site requests.

@@ -138,3 +138,28 @@ async fn an_outage_of_the_store_asks_for_a_reload() {
     submit(&app, &id, "CV", "one").await.assert_fresh(303);
     assert_eq!(saved_files(&database).await, ["one"]);
 }
+
+#[cfg(feature = "servers")]
+#[tokio::test]
+async fn a_form_that_the_back_button_restores_is_saved_once() {
+    use idempotent_tests::webdriver::{Browser, ENTER};
+    use tokio::net::TcpListener;
+
+    let database = SqliteFile::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, start(&database).await).into_future());
+
+    let browser = Browser::start().await;
+    browser.open(&url).await;
+    browser.press("//input[@name='title']", "CV").await;
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+    browser.press("//input[@name='file']", file).await;
+    browser.press("//button", ENTER).await;
+    assert_eq!(browser.text("//p").await, "Your documents: 1");
+
+    browser.back().await;
+    browser.press("//button", ENTER).await;
+    assert_eq!(browser.text("//p").await, "Your documents: 1");
+    assert_eq!(saved_files(&database).await.len(), 1);
+}

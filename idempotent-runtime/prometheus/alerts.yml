@@ -182,6 +182,7 @@ groups:
       # With `InProcessBus`, an event stays in the outbox while its handler fails or is missing.
       # The relay works then, and `InboxFailing` or `InboxUnhandled` reports the event. So this rule
       # is silent if the consumers of the same process explain all failures of the relay.
+      # But the default retries of an event end after 64 minutes, so they cannot explain a longer lag.
       - alert: OutboxLagging
         expr: |
           max by (job) (outbox_lag) > 300
@@ -189,6 +190,7 @@ groups:
             0 < rate(outbox_failed[7m]) <= rate(inbox_failed[7m])
             or 0 < rate(outbox_failed[7m]) <= rate(inbox_unhandled[7m])
           )
+          or max by (job) (outbox_lag) > 4200
         for: 5m
         labels:
           severity: critical

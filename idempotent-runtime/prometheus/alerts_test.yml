@@ -480,6 +480,26 @@ tests:
         eval_time: 35m
         exp_samples: []
 
+  # The lag outlasts the retries of an event.
+  - name: OutboxLagging
+    interval: 1m
+    input_series:
+      - series: outbox_lag{job="slow-relay"}
+        values: 0+60x180
+      # A handler in the same process keeps failing.
+      - series: outbox_failed{job="slow-relay"}
+        values: 0+1x180
+      - series: inbox_failed{job="slow-relay"}
+        values: 0+1x180
+    promql_expr_test:
+      - expr: count(max_over_time(ALERTS{alertname="OutboxLagging"}[69m]))
+        eval_time: 69m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="OutboxLagging", alertstate="firing"})
+        eval_time: 77m
+        exp_samples:
+          - { labels: '{job="slow-relay"}', value: 1 }
+
   - name: OutboxRelayStalled
     interval: 1m
     input_series:

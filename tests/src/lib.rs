@@ -37,6 +37,8 @@ pub mod nats;
 mod server;
 #[cfg(feature = "servers")]
 pub mod tls;
+#[cfg(feature = "servers")]
+pub mod webdriver;
 pub mod proxy;
 pub mod process;
 pub mod history;

@@ -13,6 +13,7 @@ use idempotent_tests::{
     process::{Process, arguments, is_listening},
     sqlite::SqliteFile,
     wait::eventually,
+    webdriver::{Browser, ENTER, TAB},
 };
 use reqwest::Client;
 use rustix::process::{Signal, getpid, kill_process};
@@ -20,8 +21,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sqlx::SqlitePool;
 use tokio::net::TcpListener;
-
-use crate::webdriver::{Browser, ENTER, TAB};
 
 #[derive(Serialize, Deserialize)]
 struct Payment;

@@ -7,7 +7,6 @@
 )]
 
 mod browser;
-mod webdriver;
 mod access;
 mod journals;
 mod workflows;

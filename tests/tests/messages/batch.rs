@@ -5,9 +5,12 @@ use std::time::Duration;
 use axum::{Json, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{
     Tx,
-    messages::{Inbox, Message},
+    messages::{Failure, Inbox, Message},
 };
-use idempotent_tests::process::{Kill, Process, arguments, is_listening};
+use idempotent_tests::{
+    log::Log,
+    process::{Kill, Process, arguments, is_listening},
+};
 use serde::{Deserialize, Serialize};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::net::TcpListener;
@@ -27,15 +30,21 @@ async fn handle_batch(inbox: &Inbox<Sqlite>, events: &[Event]) -> StatusCode {
         let message = Message::new(&event.id, "webhook", "");
         let processed = inbox.process(&message, |tx| handle_event(tx, event)).await;
         if let Err(failure) = processed {
-            // The other events are still handled. The sender then retries the whole batch.
-            tracing::error!(%failure, "an event of a batch has failed");
-            status = StatusCode::SERVICE_UNAVAILABLE;
+            tracing::error!(id = ?event.id, %failure, "an event of a batch has failed");
+            // A 503 makes the sender retry the whole batch. That cannot help a permanent failure,
+            // so only the log reports it.
+            if !matches!(failure, Failure::Permanent { .. }) {
+                status = StatusCode::SERVICE_UNAVAILABLE;
+            }
         }
     }
     status
 }
 
-async fn handle_event(mut tx: Tx<Sqlite>, event: &Event) -> sqlx::Result<()> {
+async fn handle_event(mut tx: Tx<Sqlite>, event: &Event) -> Result<(), Failure> {
+    if event.id == "invalid" {
+        return Err(Failure::permanent("nobody ordered this"));
+    }
     Sqlite::write(&mut tx, &event.id).await?;
     tracing::info!("{} is written", event.id);
     Ok(())
@@ -74,6 +83,18 @@ async fn a_failed_event_fails_its_batch_and_blocks_no_other_event() {
     service.run("DROP TRIGGER reject").await;
     assert_eq!(handle_batch(&inbox, &batch).await, 200);
     assert_eq!(effects(&service).await, ["a", "b", "c"]);
+}
+
+#[tokio::test]
+async fn a_permanent_failure_is_logged_with_its_id_and_asks_for_no_retry() {
+    let (log, _guard) = Log::begin();
+    let service = MessageService::sqlite().await;
+    let batch = events(&["a", "", "invalid", "b"]);
+    assert_eq!(handle_batch(&service.inbox().await, &batch).await, 200);
+    assert_eq!(effects(&service).await, ["a", "b"]);
+    for id in [r#"id="""#, r#"id="invalid""#] {
+        assert_eq!(log.with(id).len(), 1, "{id}");
+    }
 }
 
 #[tokio::test]

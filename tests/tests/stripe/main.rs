@@ -19,6 +19,3 @@ mod checkout;
 mod books;
 mod shop;
 mod world;
-#[expect(dead_code, reason = "the tests of the admin pages use the rest")]
-#[path = "../admin/webdriver.rs"]
-mod webdriver;

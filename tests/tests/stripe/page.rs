@@ -13,11 +13,11 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
+use idempotent_tests::webdriver::{Browser, ENTER};
 use tokio::net::TcpListener;
 
 use crate::{
     shop::{PASSWORD, PATIENT, Shop},
-    webdriver::{Browser, ENTER},
     world::Method,
 };
 

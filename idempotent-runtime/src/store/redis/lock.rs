@@ -51,7 +51,10 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// {
 ///     Some(guard) => {
 ///         // .. the work that only one replica may do at a time, then:
-///         guard.release().await?;
+///         if let Err(error) = guard.release().await {
+///             // The work is done, so this is no failure. The lock is free after its `ttl`.
+///             tracing::warn!(%error, "the lock was not released");
+///         }
 ///     }
 ///     None => println!("another replica does the work"),
 /// }

@@ -1,9 +1,11 @@
 //! The program of the guide, with two consumers and a relay, in a process of its own.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
-use axum::{Router, extract::State, routing::post};
-use idempotent_runtime::messages::{Consumer, Outbox, RabbitMq, RabbitPublisher, Relay};
+use axum::{Router, extract::State, http::HeaderMap, routing::post};
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Inbox, MessageBusSettings, Outbox, RabbitMq, RabbitPublisher, Relay,
+};
 use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime};
 use idempotent_tests::{
     log::Log,
@@ -14,7 +16,8 @@ use sqlx::{Sqlite, SqlitePool};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
-    time::sleep,
+    sync::mpsc,
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -24,8 +27,28 @@ use crate::{
     payments::{Paid, Payments, settings},
 };
 
+/// The guide has this name for the event.
+type OrderPlaced = Paid;
+
+/// `pool` is only for this consumer, and has its own file.
+async fn mail_consumer(pool: SqlitePool, url: String) -> Result<Consumer<Sqlite>, BoxError> {
+    Inbox::migrate(&pool).await?;
+    let inbox = Inbox::new(pool, "mail").await?;
+    let timeout = Duration::from_secs(10);
+    let http = reqwest::Client::builder().timeout(timeout).build()?;
+    let consumer = Consumer::new(inbox, MessageBusSettings::default())?;
+    Ok(consumer.on(move |placed: Delivery<OrderPlaced>, _tx| {
+        let request = http.post(&url).json(&placed.event);
+        let request = request.header("Idempotency-Key", &placed.message.id);
+        async move {
+            request.send().await?.error_for_status()?;
+            Ok(())
+        }
+    }))
+}
+
 /// `url` comes from your configuration, such as `amqp://guest:guest@127.0.0.1:5672`.
-/// `app` is your router, which has the runtime as an `Extension`.
+/// `app` is your router, which has the runtime as an `Extension`. `mail` is a `mail_consumer`.
 async fn run(
     url: &str,
     listener: TcpListener,
@@ -153,4 +176,45 @@ async fn a_consumer_that_cannot_start_ends_the_program_after_its_running_request
     assert!(ended.unwrap_err().to_string().contains("cannot start"));
     assert_eq!(log.with("the request has ended").len(), 1);
     assert_eq!(response.await.unwrap().unwrap().status(), 200);
+}
+
+#[tokio::test]
+async fn a_mail_that_hangs_blocks_no_write_and_times_out() {
+    let (arrived, mut mails) = mpsc::unbounded_channel();
+    let hang = async move |headers: HeaderMap| {
+        arrived.send(headers["idempotency-key"].clone()).unwrap();
+        pending::<()>().await;
+    };
+    let mailer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mailer_url = format!("http://{}", mailer.local_addr().unwrap());
+    tokio::spawn(axum::serve(mailer, Router::new().fallback(hang)).into_future());
+
+    let (payments, mail_file) = (Payments::new().await, SqliteFile::new());
+    let (url, outbox) = (new_virtual_host().await, payments.outbox().await);
+    let program = Box::pin(run(
+        &url,
+        TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        Router::new(),
+        IdempotencyRuntime::in_memory(Caller::shared()),
+        outbox.clone(),
+        payments.consumer("billing", settings(1)).await,
+        mail_consumer(mail_file.pool(), mailer_url).await.unwrap(),
+    ));
+    let pay = async || {
+        let mut tx = payments.pool.begin().await.unwrap();
+        outbox.publish(&mut tx, &Paid::default()).await.unwrap();
+        tx.commit().await.unwrap();
+    };
+    let customers = async {
+        pay().await;
+        mails.recv().await.unwrap();
+        pay().await;
+        payments.until_handled(2).await;
+        // The inbox has only one writer, so this call follows the timeout of the first.
+        mails.recv().await.unwrap();
+    };
+    tokio::select! {
+        ended = program => panic!("{ended:?}"),
+        ended = timeout(Duration::from_mins(2), customers) => ended.unwrap(),
+    }
 }

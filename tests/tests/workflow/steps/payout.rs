@@ -1,17 +1,24 @@
 //! The guide's recipe for a call to a bank that has no idempotency keys.
 
-use std::sync::Arc;
+use std::{
+    net::{SocketAddr, TcpStream},
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{BoxError, Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, Settings, idempotent,
     workflow::{CallSafety, Steps, Workflow},
 };
-use idempotent_tests::http::{keyed, send};
+use idempotent_tests::{
+    http::{keyed, send},
+    log::Log,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 struct Bank {
     http: reqwest::Client,
@@ -41,7 +48,13 @@ impl Workflow for Payout {
             // An operator finds the wire by this reference.
             let body = json!({ "user": self.user, "cents": self.cents, "reference": key });
             let request = bank.http.post(&bank.url).json(&body);
-            let response = request.send().await?.error_for_status()?;
+            let response = request.send().await?;
+            if let Err(error) = response.error_for_status_ref() {
+                // The error has only the status, and `or_result` drops it.
+                let reason = response.text().await.unwrap_or_default();
+                tracing::warn!(key, ?reason, "the bank has answered with an error");
+                return Err(error);
+            }
             response.json::<Wire>().await.map(Some)
         };
         let wire = steps
@@ -69,6 +82,8 @@ fn http_client() -> reqwest::Result<reqwest::Client> {
     reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .retry(reqwest::retry::never())
+        // Without this, an address that drops packets ends in `call_timeout`, and so in doubt.
+        .connect_timeout(Duration::from_secs(5))
         .build()
 }
 
@@ -77,26 +92,34 @@ async fn pay_out() -> Payout {
     Payout { user: 1, cents: 5 }
 }
 
+fn app(bank: SocketAddr) -> Router {
+    let bank = Bank {
+        http: http_client().unwrap(),
+        url: format!("http://{bank}"),
+    };
+    let without_worker = Settings::default().workflows(|workflows| workflows.worker_concurrency(0));
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(without_worker);
+    let runtime = runtime.workflow::<Payout>(bank).build().unwrap();
+    let app = Router::new().route("/", post(pay_out));
+    app.layer(Extension(runtime))
+}
+
 /// Sends one request three times. The bank gives these answers, and must get no further request.
 async fn statuses_if_the_bank_answers(answers: &[u16]) -> Vec<StatusCode> {
     let answers = Arc::new(Mutex::new(answers.to_vec()));
     let left = Arc::clone(&answers);
     let wire = async move || {
         let status = StatusCode::from_u16(left.lock().remove(0)).unwrap();
-        (status, r#"{"id": "wire-1"}"#)
+        if status.is_success() {
+            (status, r#"{"id": "wire-1"}"#)
+        } else {
+            (status, "reference is too long")
+        }
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let bank = Bank {
-        http: http_client().unwrap(),
-        url: format!("http://{}", listener.local_addr().unwrap()),
-    };
+    let app = app(listener.local_addr().unwrap());
     tokio::spawn(axum::serve(listener, Router::new().route("/", post(wire))).into_future());
 
-    let without_worker = Settings::default().workflows(|workflows| workflows.worker_concurrency(0));
-    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(without_worker);
-    let runtime = runtime.workflow::<Payout>(bank).build().unwrap();
-    let app = Router::new().route("/", post(pay_out));
-    let app = app.layer(Extension(runtime));
     let mut statuses = Vec::new();
     for _ in 0..3 {
         statuses.push(send(&app, keyed("/", "k", "")).await.status);
@@ -119,5 +142,28 @@ async fn a_payout_is_sent_again_only_if_the_bank_has_wired_nothing() {
     for unclear in [409, 500] {
         let statuses = statuses_if_the_bank_answers(&[unclear]).await;
         assert_eq!(statuses, [502, 409, 409]);
+    }
+}
+
+#[tokio::test]
+async fn the_reason_of_a_refusal_is_logged() {
+    let (log, _guard) = Log::begin();
+    statuses_if_the_bank_answers(&[400]).await;
+    assert_eq!(log.with("reference is too long").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bank_that_drops_packets_needs_no_operator() {
+    // A listener drops packets while its queue of connections is full.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let listener = socket.listen(1).unwrap();
+    let bank = listener.local_addr().unwrap();
+    let connect = || TcpStream::connect_timeout(&bank, Duration::from_millis(200)).ok();
+    let _queued: Vec<_> = std::iter::from_fn(connect).collect();
+
+    let app = app(bank);
+    for _ in 0..2 {
+        assert_eq!(send(&app, keyed("/", "k", "")).await.status, 502);
     }
 }

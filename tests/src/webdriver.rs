@@ -1,5 +1,12 @@
 //! Headless Chromium, controlled through `chromedriver`. Elements are selected by `XPath`.
 
+#![expect(
+    clippy::missing_panics_doc,
+    clippy::unwrap_used,
+    missing_debug_implementations,
+    reason = "only tests call these functions, and a test fails by panicking"
+)]
+
 use std::{process::Stdio, time::Duration};
 
 use reqwest::{Client, RequestBuilder};
@@ -11,14 +18,16 @@ use tokio::{
     process::{Child, Command},
 };
 
-pub(crate) const TAB: &str = "\u{e004}";
-pub(crate) const ENTER: &str = "\u{e007}";
+/// The Tab key, for [`Browser::press`].
+pub const TAB: &str = "\u{e004}";
+/// The Enter key, for [`Browser::press`].
+pub const ENTER: &str = "\u{e007}";
 
 /// The protocol uses this name for the id of an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// The browser ends with this value.
-pub(crate) struct Browser {
+pub struct Browser {
     driver: Child,
     client: Client,
     session: String,
@@ -26,9 +35,9 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    #[expect(clippy::expect_used, reason = "the message says what to install")]
-    pub(crate) async fn start() -> Self {
-        idempotent_tests::require_servers("chromedriver");
+    /// Starts a browser with an empty profile.
+    pub async fn start() -> Self {
+        crate::require_servers("chromedriver");
         let profile = tempfile::tempdir().unwrap();
         let mut driver = Command::new("chromedriver")
             .arg("--port=0")
@@ -77,12 +86,18 @@ impl Browser {
         browser
     }
 
-    pub(crate) async fn open(&self, url: &str) {
+    /// Goes to this URL.
+    pub async fn open(&self, url: &str) {
         self.post("/url", json!({ "url": url })).await;
     }
 
+    /// Presses the Back button.
+    pub async fn back(&self) {
+        self.post("/back", json!({})).await;
+    }
+
     /// Waits for the element, and returns its path in the session.
-    pub(crate) async fn find(&self, xpath: &str) -> String {
+    pub async fn find(&self, xpath: &str) -> String {
         let found = self
             .post("/element", json!({ "using": "xpath", "value": xpath }))
             .await;
@@ -90,13 +105,14 @@ impl Browser {
     }
 
     /// Focuses the element, and presses these keys.
-    pub(crate) async fn press(&self, xpath: &str, keys: &str) {
+    pub async fn press(&self, xpath: &str, keys: &str) {
         let element = self.find(xpath).await;
         self.post(&format!("{element}/value"), json!({ "text": keys }))
             .await;
     }
 
-    pub(crate) async fn text(&self, xpath: &str) -> String {
+    /// Waits for the element, and returns its visible text.
+    pub async fn text(&self, xpath: &str) -> String {
         let url = format!("{}{}/text", self.session, self.find(xpath).await);
         value(self.client.get(url))
             .await
@@ -106,7 +122,7 @@ impl Browser {
     }
 
     /// The messages in the console, such as violations of the content security policy.
-    pub(crate) async fn console(&self) -> String {
+    pub async fn console(&self) -> String {
         self.post("/se/log", json!({ "type": "browser" }))
             .await
             .to_string()
