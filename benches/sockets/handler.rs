@@ -86,14 +86,14 @@ impl Workflow for Payment {
         let item = self.item;
         let reserve =
             async |tx: &mut Tx<Postgres>| Ok::<_, Infallible>(insert(tx, item.clone()).await.id);
-        let id = steps.transaction("reserve", reserve).await?;
+        let id = steps.transaction("reserve", &item, reserve).await?;
         let charge = async |key: String| Ok::<_, Infallible>(key);
         steps.call("charge", &id, KEYS, charge).await?;
         let confirm = async |tx: &mut Tx<Postgres>| {
             let update = sqlx::query("UPDATE orders SET item = item WHERE id = $1").bind(id);
             update.execute(&mut **tx).await.map(drop)
         };
-        steps.transaction("confirm", confirm).await?;
+        steps.transaction("confirm", &id, confirm).await?;
         Ok((StatusCode::CREATED, Json(Order { id, item })))
     }
 }

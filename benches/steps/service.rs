@@ -111,7 +111,7 @@ impl Workflow for Checkout {
     async fn run(self, provider: &Arc<Provider>, steps: &mut Steps) -> Result<(), BoxError> {
         let check = async |_| Ok::<_, Infallible>(provider.check());
         steps
-            .wait("payment", Duration::from_hours(24), check)
+            .wait("payment", &self.order, Duration::from_hours(24), check)
             .await?;
         let ship = async |_| {
             provider.ship();

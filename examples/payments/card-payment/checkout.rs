@@ -75,7 +75,9 @@ impl Workflow for Checkout {
         steps.set_reference(format!("order {}", self.order));
 
         let price = steps
-            .transaction("take-order", async |tx| self.take_order(tx).await)
+            .transaction("take-order", &self.order, async |tx| {
+                self.take_order(tx).await
+            })
             .await?;
         let Some(cents) = price else {
             return Ok((StatusCode::GONE, Json(json!({ "outcome": "unavailable" }))));
@@ -91,7 +93,9 @@ impl Workflow for Checkout {
             Outcome::Refunded => ("refunded", StatusCode::GONE),
         };
         steps
-            .transaction("set-state", async |tx| self.set_state(tx, state).await)
+            .transaction("set-state", &(self.order, state), async |tx| {
+                self.set_state(tx, state).await
+            })
             .await?;
         Ok((status, Json(json!({ "outcome": outcome }))))
     }

@@ -55,6 +55,7 @@ impl Workflow for Checkout {
         let outcome = steps
             .wait_for_payment(
                 "payment",
+                &self.session,
                 LINK_EXPIRY,
                 || self.payment_status(shop),
                 |key| shop.stripe.expire_session(key, &self.session),
@@ -135,7 +136,9 @@ impl Checkout {
     /// No step here is ever skipped, because the customer has paid and gets nothing.
     async fn refund(&self, shop: &Shop, steps: &mut Steps) -> Result<(), StepError> {
         let payment = steps
-            .value("find-payment", || shop.stripe.payment(&self.session))
+            .value("find-payment", &self.session, || {
+                shop.stripe.payment(&self.session)
+            })
             .await?;
         // A free order has nothing to refund.
         let Some(payment) = payment else {
@@ -160,6 +163,8 @@ impl Checkout {
                 }
             }
         };
-        steps.wait("refund-result", MAX_REFUND_TIME, check).await
+        steps
+            .wait("refund-result", &payment, MAX_REFUND_TIME, check)
+            .await
     }
 }

@@ -47,7 +47,7 @@ impl Workflow for PartialRefund {
     type Response = StatusCode;
 
     async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<StatusCode, BoxError> {
-        let taken = steps.transaction("take-amount", async |tx| self.take_amount(tx).await);
+        let taken = steps.transaction("take-amount", &self, async |tx| self.take_amount(tx).await);
         let Some(intent) = taken.await? else {
             return Ok(StatusCode::UNPROCESSABLE_ENTITY);
         };
@@ -65,14 +65,17 @@ impl Workflow for PartialRefund {
             // A refund can be pending for days, and then fail. An error keeps the workflow open,
             // and the alert for stuck workflows tells an operator.
             steps
-                .wait("refund-result", MAX_REFUND_TIME, |is_late| {
-                    shop.stripe.check_partial_refund(&intent, &key, is_late)
-                })
+                .wait(
+                    "refund-result",
+                    &(&intent, &key),
+                    MAX_REFUND_TIME,
+                    |is_late| shop.stripe.check_partial_refund(&intent, &key, is_late),
+                )
                 .await?;
         }
 
         steps
-            .transaction("record", async |tx| self.record(tx).await)
+            .transaction("record", &self, async |tx| self.record(tx).await)
             .await?;
         Ok(StatusCode::CREATED)
     }

@@ -54,7 +54,9 @@ pub(crate) async fn collect(
         }
     };
     steps
-        .transaction("link", async |tx| order.link(tx, &intent).await)
+        .transaction("link", &(order.id, &intent), async |tx| {
+            order.link(tx, &intent).await
+        })
         .await?;
 
     let confirmation = steps
@@ -70,7 +72,7 @@ pub(crate) async fn collect(
     if confirmation == Ok(Confirmation::RequiresAction) {
         // The new state makes the page show a button for 3-D Secure.
         steps
-            .transaction("authenticating", async |tx| {
+            .transaction("authenticating", &order.id, async |tx| {
                 order.set_state(tx, "authenticating").await
             })
             .await?;
@@ -80,6 +82,7 @@ pub(crate) async fn collect(
     let outcome = steps
         .wait_for_payment(
             "payment",
+            &intent,
             shop.payment_timeout,
             || read_status(stripe, &intent),
             |key| stripe.cancel(key, &intent),

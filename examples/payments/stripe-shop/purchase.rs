@@ -35,7 +35,8 @@ impl Workflow for Purchase {
     type Response = Response;
 
     async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<Response, BoxError> {
-        let reserved = steps.transaction("reserve", async |tx| {
+        let wanted = (self.customer, &self.item);
+        let reserved = steps.transaction("reserve", &wanted, async |tx| {
             orders::reserve(tx, self.customer, &self.item).await
         });
         let Some(order) = reserved.await? else {
@@ -45,12 +46,14 @@ impl Workflow for Purchase {
 
         let Some(intent) = payment::collect(shop, steps, order, &self.payment_method).await? else {
             steps
-                .transaction("restock", async |tx| order.end_unpaid(tx).await)
+                .transaction("restock", &order, async |tx| order.end_unpaid(tx).await)
                 .await?;
             return Ok(response(StatusCode::PAYMENT_REQUIRED, order, "unpaid"));
         };
         steps
-            .transaction("paid", async |tx| order.set_state(tx, "paid").await)
+            .transaction("paid", &order.id, async |tx| {
+                order.set_state(tx, "paid").await
+            })
             .await?;
 
         let parcel = Parcel {
@@ -77,7 +80,7 @@ impl Workflow for Purchase {
 async fn announce(shop: &Shop, steps: &mut Steps, order: Order) -> Result<Response, BoxError> {
     let event = OrderShipped { order: order.id };
     steps
-        .transaction("shipped", async |tx: &mut Tx<Postgres>| {
+        .transaction("shipped", &event, async |tx: &mut Tx<Postgres>| {
             order.set_state(tx, "shipped").await?;
             shop.outbox.publish(tx, &event).await
         })
@@ -103,14 +106,14 @@ async fn refund(
         // A refund can be pending for days, and then fail. An error keeps the workflow open, and
         // the alert for stuck workflows tells an operator.
         steps
-            .wait("refund-result", MAX_REFUND_TIME, |is_late| {
+            .wait("refund-result", intent, MAX_REFUND_TIME, |is_late| {
                 shop.stripe.check_full_refund(intent, order.cents, is_late)
             })
             .pending_response(response(StatusCode::ACCEPTED, order, "pending"))
             .await?;
     }
     steps
-        .transaction("restock", async |tx| order.end_refunded(tx).await)
+        .transaction("restock", &order, async |tx| order.end_refunded(tx).await)
         .await?;
     Ok(response(StatusCode::GONE, order, "refunded"))
 }

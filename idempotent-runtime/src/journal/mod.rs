@@ -250,7 +250,7 @@ pub enum StepKind {
 pub(crate) struct Step {
     pub(crate) kind: StepKind,
     pub(crate) name: String,
-    /// Only a call has an input.
+    /// Empty in a closed journal, and if an earlier version has stored a step that is no call.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) input_digest: String,
     /// The salt that the journal had at the first try.
@@ -331,7 +331,7 @@ fn read_steps<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Step>, D
     Ok(steps)
 }
 
-/// What the record that closes a journal keeps of it. The input, the digests of the calls and the
+/// What the record that closes a journal keeps of it. The input, the digests of the steps and the
 /// last error are not kept.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClosedContent {

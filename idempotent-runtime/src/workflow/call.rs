@@ -12,14 +12,22 @@ use super::{
     Steps,
     error::{StepError, StepErrorKind},
     registry::Point,
-    step::CurrentStep,
+    step::{CurrentStep, RequestedStep},
 };
 use crate::{
     clock::{self, Instant},
     journal::{Step, StepKind, StepState},
-    key::json_digest,
     store::namespace_of,
 };
+
+/// For the warning about a call that has failed, if no earlier try is in doubt.
+const ADVICE: &str = "An error never ends a workflow. If the provider refuses this call for good, \
+    end the call with `no_effect_if` and `or_result`. Use them only for errors that prove that \
+    nothing has happened, so not for a timeout or a 5xx. Never end a refund in this way";
+/// For the same warning after a try in doubt, when `or_result` does not apply.
+const ADVICE_IN_DOUBT: &str = "An earlier try may have taken effect, so no error can end this call. \
+    If the provider refuses it for good, an operator must decide the step, unless your closure \
+    looks the effect up and returns it as `Ok`. A refused refund must stay an `Err`";
 
 /// What makes it safe to send a [call](Steps::call) again after an error or a crash. Look it up in
 /// the documentation of the provider: with a wrong guess, each crash can repeat the effect.
@@ -55,10 +63,10 @@ impl Steps {
     /// step. After an error or a crash the call runs again, and only this key prevents a second
     /// effect. `safety` says for how long it does so.
     ///
-    /// `input` is everything that the call sends, such as the amount. An attempt with a different
-    /// input has diverged, so do not use a `HashSet`, whose order changes. The result is stored as
-    /// JSON, and the workflow always gets it as read back from this JSON. A try is cancelled after
-    /// the [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
+    /// The [`input`](Steps#the-input-of-a-step) is everything that the call sends, such as the
+    /// amount. The result is stored as JSON, and the workflow always gets it as read back from this
+    /// JSON. A try is cancelled after the
+    /// [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
     ///
     /// # Errors
     ///
@@ -76,15 +84,9 @@ impl Steps {
         E: Into<BoxError>,
         Fut: Future<Output = Result<T, E>> + Send + 'a,
     {
-        let mut step = Step::new(StepKind::Call, name);
-        let json = serde_json::to_vec(input);
-        if let Ok(json) = &json {
-            step.input_digest = const_hex::encode(json_digest(json));
-        }
         Call(PendingCall {
             steps: self,
-            step,
-            input_error: json.err(),
+            requested: RequestedStep::new(StepKind::Call, name, input),
             safety,
             send: Box::new(|key| Box::pin(call(key))),
             had_no_effect: Box::new(|_| false),
@@ -134,8 +136,7 @@ type Predicate<'a, E> = Box<dyn FnOnce(&E) -> bool + Send + 'a>;
 
 struct PendingCall<'a, T, E> {
     steps: &'a mut Steps,
-    step: Step,
-    input_error: Option<serde_json::Error>,
+    requested: RequestedStep,
     safety: CallSafety,
     send: Sender<'a, T, E>,
     had_no_effect: Predicate<'a, E>,
@@ -218,11 +219,7 @@ impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, fa
 impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, E> {
     /// Returns the step after it was skipped or has got its result.
     async fn run(self) -> Result<CurrentStep<'a>, StepError> {
-        let mut step = CurrentStep::begin(self.steps, self.step)?;
-        if let Some(error) = self.input_error {
-            let message = "did not run, because its input cannot be serialized as JSON";
-            return Err(step.error_from(StepErrorKind::Misuse, message, error));
-        }
+        let mut step = CurrentStep::begin(self.steps, self.requested)?;
         if step.is_replay {
             return Ok(step);
         }
@@ -262,14 +259,14 @@ impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, 
         };
         let result = match answer {
             Ok(result) => result,
-            Err(error) if was_in_doubt => return Err(step.failed(error)),
+            Err(error) if was_in_doubt => return Err(failed(&mut step, error, ADVICE_IN_DOUBT)),
             Err(error) => {
                 let mut fallbacks = self.fallbacks.into_iter();
                 let fallback =
                     fallbacks.find_map(|(matches, result)| matches(&error).then_some(result));
                 let Some(fallback) = fallback else {
                     let had_no_effect = (self.had_no_effect)(&error);
-                    let error = step.failed(error);
+                    let error = failed(&mut step, error, ADVICE);
                     if had_no_effect {
                         step.remove().await?;
                     }
@@ -283,6 +280,18 @@ impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, 
         step.write().await?;
         Ok(step)
     }
+}
+
+fn failed(
+    step: &mut CurrentStep<'_>,
+    error: impl Into<BoxError>,
+    advice: &'static str,
+) -> StepError {
+    let error = step.failed(error);
+    if let Some(failure) = &mut step.steps.failure {
+        failure.advice = Some(advice);
+    }
+    error
 }
 
 /// Returns false if the call must be skipped. Fails if an earlier try is in doubt, and the call
@@ -406,7 +415,7 @@ impl<T, E, const HAS_NO_EFFECT_IF: bool, const MAY_SKIP: bool> fmt::Debug
 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Call")
-            .field("name", &self.0.step.name)
+            .field("name", &self.0.requested.step.name)
             .field("safety", &self.0.safety)
             .field("skip_after", &self.0.skip_after)
             .finish_non_exhaustive()

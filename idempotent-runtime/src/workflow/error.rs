@@ -5,7 +5,7 @@ use axum::BoxError;
 use crate::{
     engine::Rejection,
     error::OneLine,
-    journal::{FailureReport, ParkReason, StepKind},
+    journal::{FailureReport, ParkReason},
 };
 
 /// Why a [step](super::Steps) has no result. Return it with `?`, and the library tries again later.
@@ -81,8 +81,8 @@ pub(crate) struct AttemptFailure {
     pub(crate) kind: FailureKind,
     /// For the log and for operators.
     pub(crate) message: String,
-    /// The kind of the step that has caused the failure, if any.
-    pub(super) step: Option<StepKind>,
+    /// What the developer can do about it. Only the log has this.
+    pub(super) advice: Option<&'static str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl AttemptFailure {
         Self {
             kind,
             message: message.into(),
-            step: None,
+            advice: None,
         }
     }
 

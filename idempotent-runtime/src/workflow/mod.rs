@@ -46,7 +46,7 @@ use tokio::sync::Notify;
 
 pub(crate) use self::{
     attempt::Attempt,
-    error::FailureKind,
+    error::{AttemptFailure, FailureKind},
     registry::Registry,
     run::{Finished, OpenError},
 };
@@ -57,7 +57,7 @@ pub use self::{
     wait::Wait,
 };
 #[cfg(feature = "testing")]
-pub(crate) use self::{error::AttemptFailure, registry::Point, worker::continue_journal};
+pub(crate) use self::{registry::Point, worker::continue_journal};
 pub use crate::settings::WorkflowSettings;
 use crate::{
     clock::UnixMillis,
@@ -262,6 +262,18 @@ impl<W: Workflow, E: IntoResponse> IntoWorkflow for Result<W, E> {
 ///
 /// Steps run one after another. After a step has failed, only the same step may run again in this
 /// attempt, so return its error with `?`.
+///
+/// # The input of a step
+///
+/// Each step takes an input after its name. The input is what the step sends or writes. For a value
+/// or a wait, it is the id of what is read, and never its changing state. Pass `&()` if there is
+/// nothing.
+///
+/// The journal keeps a digest of the input's JSON. If a later attempt has another input at this
+/// position, the stored result belongs to something else. That attempt has
+/// [diverged](StepErrorKind::Diverged), and runs no further step. So loop over a `Vec` or a
+/// `BTreeMap`, because a `HashMap` or a `HashSet` has another order in each attempt. For the same
+/// reason, an input must not contain a `HashSet`.
 pub struct Steps {
     request: Arc<Request>,
     attempt: Arc<Attempt>,
@@ -274,8 +286,8 @@ pub struct Steps {
     position: usize,
     /// The step that is running, has failed or was dropped. No other step may begin.
     unfinished: Option<Step>,
-    /// The kind and the text of the error of that step.
-    failure: Option<(StepErrorKind, String)>,
+    /// The error of that step.
+    failure: Option<AttemptFailure>,
     /// Set while the last step is a stored wait without a result.
     pending_wait: Option<PendingWait>,
     /// Is notified at the end of each step.

@@ -52,6 +52,7 @@ struct StillOpen(#[source] Option<BoxError>);
 
 impl Steps {
     /// Waits until a payment is paid or closed, and cancels it if the customer does not pay in time.
+    /// The [`input`](Steps#the-input-of-a-step) is the id of the payment.
     ///
     /// **The provider must refuse to cancel a payment that `read` calls paid.** The customer can pay
     /// while the cancel is on its way. If the cancel could still undo that payment, you would ship
@@ -87,6 +88,7 @@ impl Steps {
     ///     let outcome = steps
     ///         .wait_for_payment(
     ///             "payment",
+    ///             id,
     ///             Duration::from_mins(30),
     ///             || provider.status(id),
     ///             |key| provider.cancel(key, id),
@@ -108,6 +110,7 @@ impl Steps {
     pub fn wait_for_payment<'a, Read, ReadError, Cancel, CancelError>(
         &'a mut self,
         name: &str,
+        input: &(impl Serialize + ?Sized),
         expiry: Duration,
         mut read: impl FnMut() -> Read + Send + 'a,
         cancel: impl FnOnce(String) -> Cancel + Send + 'a,
@@ -136,7 +139,13 @@ impl Steps {
                 Open | Processing | CancelNow => None,
             })
         };
-        Wait::new(self, name, expiry, Box::new(|moment| check(moment).boxed()))
+        Wait::new(
+            self,
+            name,
+            input,
+            expiry,
+            Box::new(|moment| check(moment).boxed()),
+        )
     }
 }
 

@@ -8,16 +8,37 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     Steps,
     attempt::{KnownOutcome, Origin},
-    error::{StepError, StepErrorKind},
+    error::{AttemptFailure, FailureKind, StepError, StepErrorKind},
     json::{drops_field, write_result},
     registry::Point,
 };
 use crate::{
     error::{describe_json_error, with_sources},
     journal::{Journal, Step, StepKind, StepState},
+    key::json_digest,
     store::{self, StoreError, StoreErrorKind, Swap},
     telemetry::spans::OutcomeSpan,
 };
+
+/// The step that the workflow asks for, before it is compared with the journal.
+pub(super) struct RequestedStep {
+    pub(super) step: Step,
+    input_error: Option<serde_json::Error>,
+}
+
+impl RequestedStep {
+    pub(super) fn new(kind: StepKind, name: &str, input: &(impl Serialize + ?Sized)) -> Self {
+        let mut step = Step::new(kind, name);
+        let json = serde_json::to_vec(input);
+        if let Ok(json) = &json {
+            step.input_digest = const_hex::encode(json_digest(json));
+        }
+        Self {
+            step,
+            input_error: json.err(),
+        }
+    }
+}
 
 /// The step that the workflow has reached. Unless [`end`](Self::end) is called, it counts as
 /// failed.
@@ -32,17 +53,25 @@ pub(super) struct CurrentStep<'a> {
 
 impl<'a> CurrentStep<'a> {
     /// Checks that the step may run now, and finds what the journal has recorded about it.
-    pub(super) fn begin(steps: &'a mut Steps, mut step: Step) -> Result<Self, StepError> {
+    pub(super) fn begin(steps: &'a mut Steps, requested: RequestedStep) -> Result<Self, StepError> {
+        let RequestedStep {
+            mut step,
+            input_error,
+        } = requested;
         step.salt = steps.journal.content.salt;
         let unfinished = steps.unfinished.get_or_insert_with(|| step.clone()).clone();
-        let recorded = steps.journal.content.steps.get(steps.position).cloned();
+        let mut recorded = steps.journal.content.steps.get(steps.position).cloned();
         let mut current = Self {
             span: OutcomeSpan::step(&steps.request.span(), &step.name),
             is_replay: false,
             steps,
             step,
         };
-        let is_waiting = matches!(current.steps.failure, Some((StepErrorKind::Waiting, _)));
+        let is_waiting = current
+            .steps
+            .failure
+            .as_ref()
+            .is_some_and(AttemptFailure::is_waiting);
         if is_waiting || !unfinished.is_same(&current.step) {
             let reason = if is_waiting {
                 "has no result yet: return its error with `?`"
@@ -62,6 +91,17 @@ impl<'a> CurrentStep<'a> {
             return Err(error);
         }
         current.steps.failure = None;
+        if let Some(error) = input_error {
+            let message = "did not run, because its input cannot be serialized as JSON";
+            return Err(current.error_from(StepErrorKind::Misuse, message, error));
+        }
+        // Earlier versions of this library have stored only the digests of calls.
+        if let Some(recorded) = recorded
+            .as_mut()
+            .filter(|step| step.input_digest.is_empty())
+        {
+            recorded.input_digest.clone_from(&current.step.input_digest);
+        }
         match recorded {
             Some(recorded) if !recorded.is_same(&current.step) => {
                 return Err(current.diverged(&recorded));
@@ -301,8 +341,9 @@ impl<'a> CurrentStep<'a> {
         };
         let message = format!(
             "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll \
-             back a deployment that has changed the steps without a new `NAME`, or read what can \
-             change in `steps.value`"
+             back a deployment that has changed the steps without a new `NAME`. Read what can \
+             change in `steps.value`. Loop over a `Vec` or a `BTreeMap`, because a `HashMap` or a \
+             `HashSet` changes its order"
         );
         self.error(StepErrorKind::Diverged, &message)
     }
@@ -337,7 +378,8 @@ impl<'a> CurrentStep<'a> {
             StepErrorKind::Waiting => self.span.record("waiting"),
             _ => self.span.record_failure(tracing::field::debug(kind)),
         }
-        self.steps.failure = Some((kind, with_sources(&error)));
+        let failure = AttemptFailure::new(FailureKind::Step(kind), with_sources(&error));
+        self.steps.failure = Some(failure);
         error
     }
 }

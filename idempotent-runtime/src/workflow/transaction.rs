@@ -13,10 +13,10 @@ use super::{
     attempt::Origin,
     error::{StepError, StepErrorKind},
     registry::Point,
-    step::CurrentStep,
+    step::{CurrentStep, RequestedStep},
 };
 use crate::{
-    journal::{Step, StepKind},
+    journal::StepKind,
     record::Token,
     store::{SqlDatabase, TransactionStore},
     transaction::{Tx, TxOwner},
@@ -25,7 +25,8 @@ use crate::{
 impl Steps {
     /// Runs `work` in a database transaction, or returns the result that an earlier attempt has
     /// stored. Your rows and the result are committed together, so the step takes effect exactly
-    /// once and is never in doubt. If `work` returns `Err`, the transaction is rolled back.
+    /// once and is never in doubt. If `work` returns `Err`, the transaction is rolled back. The
+    /// [`input`](Steps#the-input-of-a-step) is what `work` writes.
     ///
     /// The [store](crate::RuntimeBuilder::store) of the runtime must be a `PostgresStore` or an
     /// `SqliteStore`, and the transaction runs in its pool.
@@ -53,7 +54,7 @@ impl Steps {
     ///         let query = sqlx::query("INSERT INTO orders (item) VALUES ($1)").bind(item);
     ///         Ok(query.execute(&mut **tx).await?.last_insert_rowid())
     ///     };
-    ///     steps.transaction("create-order", insert).await
+    ///     steps.transaction("create-order", item, insert).await
     /// }
     /// ```
     ///
@@ -64,6 +65,7 @@ impl Steps {
     pub async fn transaction<DB, T, E>(
         &mut self,
         name: &str,
+        input: &(impl Serialize + ?Sized),
         work: impl AsyncFnOnce(&mut Tx<DB>) -> Result<T, E>,
     ) -> Result<T, StepError>
     where
@@ -72,7 +74,8 @@ impl Steps {
         E: Into<BoxError>,
     {
         let attempt = Arc::clone(&self.attempt);
-        let mut step = CurrentStep::begin(self, Step::new(StepKind::Transaction, name))?;
+        let requested = RequestedStep::new(StepKind::Transaction, name, input);
+        let mut step = CurrentStep::begin(self, requested)?;
         if step.is_replay {
             return step.end_with_result();
         }

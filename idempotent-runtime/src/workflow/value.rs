@@ -4,20 +4,25 @@ use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
 use tracing::Instrument as _;
 
-use super::{Steps, error::StepError, registry::Point, step::CurrentStep};
-use crate::journal::{Step, StepKind};
+use super::{
+    Steps,
+    error::StepError,
+    registry::Point,
+    step::{CurrentStep, RequestedStep},
+};
+use crate::journal::StepKind;
 
 impl Steps {
     /// Reads a value that can change between attempts, such as the time, an exchange rate or a
     /// feature flag. Once the journal is stored, every attempt gets the same value. `read` itself
-    /// must have no effect.
+    /// must have no effect. The [`input`](Steps#the-input-of-a-step) is the id of what it reads.
     ///
     /// ```
     /// # use idempotent_runtime::workflow::{StepError, Steps};
     /// # async fn exchange_rate(_: &str) -> std::io::Result<u64> { Ok(5) }
-    /// # async fn pay(steps: &mut Steps) -> Result<u64, StepError> {
+    /// # async fn pay(steps: &mut Steps, currency: &str) -> Result<u64, StepError> {
     /// let rate = steps
-    ///     .value("exchange-rate", || exchange_rate("EUR"))
+    ///     .value("exchange-rate", currency, || exchange_rate(currency))
     ///     .await?;
     /// # Ok(rate)
     /// # }
@@ -31,6 +36,7 @@ impl Steps {
     pub async fn value<T, E, Fut>(
         &mut self,
         name: &str,
+        input: &(impl Serialize + ?Sized),
         read: impl FnOnce() -> Fut,
     ) -> Result<T, StepError>
     where
@@ -38,7 +44,8 @@ impl Steps {
         E: Into<BoxError>,
         Fut: Future<Output = Result<T, E>>,
     {
-        let mut step = CurrentStep::begin(self, Step::new(StepKind::Value, name))?;
+        let requested = RequestedStep::new(StepKind::Value, name, input);
+        let mut step = CurrentStep::begin(self, requested)?;
         if step.is_replay {
             return step.end_with_result();
         }

@@ -17,11 +17,11 @@ use super::{
     PendingWait, Steps,
     error::{StepError, StepErrorKind},
     registry::Point,
-    step::CurrentStep,
+    step::{CurrentStep, RequestedStep},
 };
 use crate::{
     clock,
-    journal::{Step, StepKind, StepState},
+    journal::{StepKind, StepState},
 };
 
 impl Steps {
@@ -29,7 +29,8 @@ impl Steps {
     /// stored. [`wake`](crate::IdempotencyRuntime::wake) makes the wait check now. For a payment, use
     /// [`wait_for_payment`](Self::wait_for_payment).
     ///
-    /// `check` reads the truth, such as a row of your database, and must have no effect. After
+    /// `check` reads the truth, such as a row of your database, and must have no effect. The
+    /// [`input`](Steps#the-input-of-a-step) is the id of what it reads. After
     /// `Ok(None)` the attempt ends, and the workflow holds no task, connection or lease until its
     /// next check. After an `Err`, the check is repeated with the usual backoff. A check is
     /// cancelled after the [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
@@ -49,7 +50,7 @@ impl Steps {
     ///         Ok::<_, io::Error>(decision.or(is_late.then_some(false)))
     ///     };
     ///     steps
-    ///         .wait("approval", Duration::from_hours(72), check)
+    ///         .wait("approval", &request, Duration::from_hours(72), check)
     ///         .await
     /// }
     /// ```
@@ -71,6 +72,7 @@ impl Steps {
     pub fn wait<'a, T, E, Fut>(
         &'a mut self,
         name: &str,
+        input: &(impl Serialize + ?Sized),
         late_after: Duration,
         check: impl FnOnce(bool) -> Fut + Send + 'a,
     ) -> Wait<'a, T, E>
@@ -80,7 +82,7 @@ impl Steps {
         Fut: Future<Output = Result<Option<T>, E>> + Send + 'a,
     {
         let check = |moment: Moment| check(moment.is_late).boxed();
-        Wait::new(self, name, late_after, Box::new(check))
+        Wait::new(self, name, input, late_after, Box::new(check))
     }
 }
 
@@ -88,7 +90,7 @@ impl Steps {
 #[must_use = "the wait begins when you `.await` it"]
 pub struct Wait<'a, T, E> {
     steps: &'a mut Steps,
-    step: Step,
+    requested: RequestedStep,
     check: Check<'a, T, E>,
     pending_response: Option<Response>,
 }
@@ -106,16 +108,16 @@ impl<'a, T, E> Wait<'a, T, E> {
     pub(super) fn new(
         steps: &'a mut Steps,
         name: &str,
+        input: &(impl Serialize + ?Sized),
         late_after: Duration,
         check: Check<'a, T, E>,
     ) -> Self {
+        let mut requested = RequestedStep::new(StepKind::Wait, name, input);
+        requested.step.late_after_ms = clock::to_millis(late_after);
+        requested.step.state = StepState::Waiting;
         Self {
             steps,
-            step: Step {
-                late_after_ms: clock::to_millis(late_after),
-                state: StepState::Waiting,
-                ..Step::new(StepKind::Wait, name)
-            },
+            requested,
             check,
             pending_response: None,
         }
@@ -138,7 +140,7 @@ impl<'a, T, E> Wait<'a, T, E> {
 
 impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
     async fn run(self) -> Result<T, StepError> {
-        let mut step = CurrentStep::begin(self.steps, self.step)?;
+        let mut step = CurrentStep::begin(self.steps, self.requested)?;
         if step.is_replay {
             return step.end_with_result();
         }
@@ -210,9 +212,10 @@ where
 
 impl<T, E> fmt::Debug for Wait<'_, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let step = &self.requested.step;
         f.debug_struct("Wait")
-            .field("name", &self.step.name)
-            .field("late_after", &clock::from_millis(self.step.late_after_ms))
+            .field("name", &step.name)
+            .field("late_after", &clock::from_millis(step.late_after_ms))
             .finish_non_exhaustive()
     }
 }

@@ -82,7 +82,10 @@ pub async fn delay_and_ship(mut attempt: Attempt<'_>) -> Outcome {
         provider.pass("check", order).await?;
         Ok::<_, io::Error>(is_late.then_some(()))
     };
-    attempt.steps.wait("payment", SHIPPING_DELAY, check).await?;
+    attempt
+        .steps
+        .wait("payment", order, SHIPPING_DELAY, check)
+        .await?;
     attempt.call("ship").await?;
     Ok(SHIPPED)
 }

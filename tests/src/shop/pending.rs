@@ -92,7 +92,7 @@ impl Attempt<'_> {
     pub fn payment(&mut self, expiry: Duration) -> Wait<'_, Payment, io::Error> {
         let (provider, order) = (self.provider, self.order);
         let check = move |is_late| provider.check(order, is_late);
-        self.steps.wait("payment", expiry, check)
+        self.steps.wait("payment", order, expiry, check)
     }
 
     /// Passes the point `paid`. Refunds the payment if the shipment is skipped.
@@ -123,7 +123,7 @@ pub async fn ship_if_paid(mut attempt: Attempt<'_>, expiry: Duration) -> Outcome
     let cancel = |key| provider.cancel(key, order);
     let payment = attempt
         .steps
-        .wait_for_payment("payment", expiry, read, cancel);
+        .wait_for_payment("payment", order, expiry, read, cancel);
     if payment.await? == PaymentOutcome::Closed {
         attempt.call("release").await?;
         return Ok(NOT_PAID);

@@ -53,7 +53,7 @@ impl Attempt<'_> {
     pub async fn read_cart(&mut self) -> Result<(), StepError> {
         let total = *self.cart.lock();
         let read = async || Ok::<_, Infallible>(total);
-        self.amount = self.steps.value("cart", read).await?;
+        self.amount = self.steps.value("cart", &(), read).await?;
         Ok(())
     }
 }

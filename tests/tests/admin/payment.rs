@@ -74,13 +74,15 @@ impl Workflow for Payment {
 
         if customer == UNAPPROVED {
             let check = async |_| Ok::<Option<String>, String>(None);
-            return Ok(steps.wait("approval", DAY, check).await?);
+            return Ok(steps.wait("approval", &(), DAY, check).await?);
         }
 
         if customer == UNCANCELLABLE {
             let read = || async { Ok::<_, BoxError>(PaymentStatus::Open) };
             let cancel = async |_| Err("403 Forbidden");
-            let outcome = steps.wait_for_payment("payment", DAY, read, cancel).await?;
+            let outcome = steps
+                .wait_for_payment("payment", &(), DAY, read, cancel)
+                .await?;
             return Ok(format!("{outcome:?}"));
         }
 

@@ -87,15 +87,15 @@ impl Workflow for Order {
         let charge = async { Ok::<_, String>(effects.run(input).await) };
         let result = if input.contains("postgres") {
             let charge = async move |_: &mut Tx<Postgres>| charge.await;
-            steps.transaction("charge", charge).await?
+            steps.transaction("charge", input, charge).await?
         } else if input.contains("sqlite") {
             let charge = async move |_: &mut Tx<Sqlite>| charge.await;
-            steps.transaction("charge", charge).await?
+            steps.transaction("charge", input, charge).await?
         } else {
             let safety = CallSafety::KeyValidFor(HOUR);
             steps.call("charge", &(), safety, |_| charge).await?
         };
-        steps.value("ship", || effects.ship(input)).await?;
+        steps.value("ship", input, || effects.ship(input)).await?;
         Ok(created(input, result))
     }
 }

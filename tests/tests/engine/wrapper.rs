@@ -124,7 +124,7 @@ impl Workflow for Order {
     async fn run(self, (): &(), steps: &mut Steps) -> Result<(), BoxError> {
         let insert =
             async |tx: &mut Tx<Sqlite>| sqlx::query(INSERT).execute(&mut **tx).await.map(drop);
-        Ok(steps.transaction("insert", insert).await?)
+        Ok(steps.transaction("insert", &(), insert).await?)
     }
 }
 

@@ -61,7 +61,11 @@ impl Workflow for Checkout {
         ] {
             let read = move || provider.answer(name.to_owned(), status);
             let cancel = |_| provider.answer("cancel".to_owned(), ());
-            outcomes.push(steps.wait_for_payment(name, HOUR, read, cancel).await?);
+            outcomes.push(
+                steps
+                    .wait_for_payment(name, name, HOUR, read, cancel)
+                    .await?,
+            );
         }
         let ship = |key| provider.answer(format!("ship {key}"), ());
         steps
@@ -111,45 +115,47 @@ pub(crate) fn key() -> StorageKey {
 }
 
 fn stage(name: &str) -> String {
-    fixture::text(&format!("checkout/{name}.txt"))
+    fixture::text(&format!("{name}.txt"))
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_checkout_writes_what_the_fixtures_have() {
     let shop = Shop::new();
     shop.runtime.start(ID, Checkout::default()).await.unwrap();
-    shop.assert_like("started").await;
+    shop.assert_like("checkout/started").await;
 
     sleep(STEP_TIME + STEP_TIME / 2).await;
     shop.runtime.wake(ID).await.unwrap();
-    shop.assert_like("woken_during_check").await;
+    shop.assert_like("with_inputs/woken_during_check").await;
 
     sleep(STEP_TIME).await;
-    shop.assert_like("shipping").await;
+    shop.assert_like("with_inputs/shipping").await;
     // The comparison above leaves out long numbers.
     let safe_to_repeat = r#""key_lifetime_ms":9223372036854775807,"#;
     assert!(shop.entry().await.contains(safe_to_repeat));
 
     shop.runtime.operator().cancel(key()).await.unwrap();
     sleep(STEP_TIME).await;
-    shop.assert_like("closed_after_cancel").await;
+    shop.assert_like("checkout/closed_after_cancel").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_large_journal_has_the_summary_of_the_fixture() {
     let shop = Shop::new();
     shop.runtime.start(ID, Checkout::large()).await.unwrap();
-    shop.assert_like("with_summary").await;
+    shop.assert_like("checkout/with_summary").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_worker_finishes_a_stored_checkout_with_the_same_provider_key() {
     for (name, requests) in [
-        ("started", &["card", "debit", SHIP][..]),
-        ("with_summary", &["card", "debit", SHIP]),
-        ("woken_during_check", &["debit", SHIP]),
-        ("shipping", &[SHIP]),
-        ("closed_after_cancel", &[]),
+        ("checkout/started", &["card", "debit", SHIP][..]),
+        ("checkout/with_summary", &["card", "debit", SHIP]),
+        ("checkout/woken_during_check", &["debit", SHIP]),
+        ("with_inputs/woken_during_check", &["debit", SHIP]),
+        ("checkout/shipping", &[SHIP]),
+        ("with_inputs/shipping", &[SHIP]),
+        ("checkout/closed_after_cancel", &[]),
     ] {
         let shop = Shop::new();
         let entry = Entry::from_bytes(stage(name), HOUR).unwrap();

@@ -2,6 +2,9 @@
 //!
 //! Never change a fixture to make a test pass: stores in production have these bytes. A new format
 //! gets a new folder, and the old folder stays as long as the old format is read.
+//!
+//! At first, only calls had a digest of their input. `fixtures/1/with_inputs` has journals as they
+//! are written now, with a digest in each step. The journals without it must still finish.
 
 #![expect(
     clippy::indexing_slicing,

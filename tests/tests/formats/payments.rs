@@ -1,14 +1,18 @@
 //! Payments that an earlier version has left open.
 
+use std::{sync::Arc, time::Duration};
+
 use idempotent_runtime::{
+    MemoryStore,
     operator::{Decision, KeyState},
-    store::Entry,
+    store::{Entry, Store as _},
 };
 use idempotent_tests::wait::eventually;
 use sqlx::Sqlite;
+use tokio::time::sleep;
 
 use crate::{
-    fixture::Request,
+    fixture::{self, Request, encoded, masked},
     recorded_service::{RECEIPT, RecordedService},
     store::{Database, RawStore, on_stores},
 };
@@ -27,6 +31,8 @@ const DUE: [&str; 5] = [
     "open_cancelled",
 ];
 const WAITING: [&str; 2] = ["open_paused", "open_journal_full"];
+/// The journal of the request `open_running`, with a digest in each step.
+const WITH_INPUTS: &str = "with_inputs/open_running.txt";
 
 async fn retries_finish_stored_payments_with_the_same_provider_keys(raw: impl RawStore) {
     let service = RecordedService::on(raw.open_loaded().await);
@@ -145,7 +151,10 @@ async fn a_new_payment_writes_what_the_fixtures_have() {
         service.send("/payments", &request.name).await.text(),
         RECEIPT
     );
-    request.assert_like(&service.seen(&request.name));
+    assert_eq!(
+        masked(&encoded(&service.seen(&request.name)), 10),
+        masked(&fixture::text(WITH_INPUTS), 10)
+    );
     request.assert_at_stage("record_of_payment", &service.entry(&request).await);
     service
         .runtime
@@ -154,6 +163,21 @@ async fn a_new_payment_writes_what_the_fixtures_have() {
         .await
         .unwrap();
     request.assert_at_stage("empty_journal", &service.entry(&request).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_finishes_a_stored_payment_whose_steps_all_have_inputs() {
+    let store = MemoryStore::with_namespace("tests").unwrap();
+    let request = Request::named("open_running");
+    let entry = Entry::from_bytes(fixture::text(WITH_INPUTS), Duration::ZERO).unwrap();
+    let key = request.key();
+    store.put(&key, entry, Duration::MAX).await.unwrap();
+    // The lease of the stored attempt ends.
+    sleep(Duration::from_mins(1)).await;
+    let service = RecordedService::on(Arc::new(store));
+    let reply = service.send("/payments", &request.name).await;
+    assert_eq!(reply.text(), RECEIPT);
+    assert_eq!(service.take_effects(), request.calls);
 }
 
 #[tokio::test]

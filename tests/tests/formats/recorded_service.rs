@@ -68,13 +68,13 @@ impl Workflow for Payment {
             world.effects.lock().push("rate".to_owned());
             Ok::<_, BoxError>(2)
         };
-        let rate: u64 = steps.value("rate", read_rate).await?;
+        let rate: u64 = steps.value("rate", &(), read_rate).await?;
         let effects = Arc::clone(&world.effects);
         let insert = async move |_: &mut Tx<Sqlite>| {
             effects.lock().push("order".to_owned());
             Ok::<_, BoxError>(7)
         };
-        let order: u64 = steps.transaction("order", insert).await?;
+        let order: u64 = steps.transaction("order", &self.item, insert).await?;
         let charge = steps
             .call("charge", &self, safety, |key| world.call("charge", key))
             .await?;

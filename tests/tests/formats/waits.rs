@@ -18,6 +18,8 @@ use crate::{
 
 on_stores! { [redis, postgres, sqlite]
     the_worker_ends_a_stored_wait
+    the_worker_ends_a_wait_that_was_stored_without_an_input
+    the_worker_ends_a_woken_wait_that_was_stored_without_an_input
     a_new_wait_writes_what_the_fixture_has
     a_woken_wait_writes_what_the_fixture_has
 }
@@ -25,8 +27,8 @@ on_stores! { [redis, postgres, sqlite]
 const ID: &str = "invoice-7";
 /// With another storage key, `start` would run a workflow again, and `wake` would not find it.
 const KEY: &str = "7bff3bb9d12afe00a8855c222fe3ec5d256f8a18890432b25f2e705a81a8e0d2";
-const FIXTURE: &str = "entries/started_and_waiting.txt";
-const WOKEN_FIXTURE: &str = "entries/woken_and_waiting.txt";
+const FIXTURE: &str = "with_inputs/started_and_waiting.txt";
+const WOKEN_FIXTURE: &str = "with_inputs/woken_and_waiting.txt";
 
 #[derive(Serialize, Deserialize)]
 struct Renewal {
@@ -41,7 +43,7 @@ impl Workflow for Renewal {
     async fn run(self, (): &(), steps: &mut Steps) -> Result<(), BoxError> {
         let check = async |is_late: bool| Ok::<_, BoxError>(is_late.then_some(()));
         Ok(steps
-            .wait("payment", Duration::from_hours(1), check)
+            .wait("payment", &self.invoice, Duration::from_hours(1), check)
             .await?)
     }
 }
@@ -56,8 +58,20 @@ fn key() -> StorageKey {
 }
 
 async fn the_worker_ends_a_stored_wait(raw: impl RawStore) {
+    end_stored_wait(raw, FIXTURE).await;
+}
+
+async fn the_worker_ends_a_wait_that_was_stored_without_an_input(raw: impl RawStore) {
+    end_stored_wait(raw, "entries/started_and_waiting.txt").await;
+}
+
+async fn the_worker_ends_a_woken_wait_that_was_stored_without_an_input(raw: impl RawStore) {
+    end_stored_wait(raw, "entries/woken_and_waiting.txt").await;
+}
+
+async fn end_stored_wait(raw: impl RawStore, fixture: &str) {
     let store = raw.open().await;
-    let entry = Entry::from_bytes(fixture::text(FIXTURE), Duration::ZERO).unwrap();
+    let entry = Entry::from_bytes(fixture::text(fixture), Duration::ZERO).unwrap();
     store.put(&key(), entry, Duration::MAX).await.unwrap();
     let runtime = runtime(&store);
     runtime.start(ID, Renewal { invoice: 7 }).await.unwrap();

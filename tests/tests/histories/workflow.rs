@@ -138,7 +138,7 @@ impl Attempt<'_> {
             return Ok(world.choose(&early_statuses));
         }
         let read_cart = async || Ok::<_, Infallible>(world.cart.load(Relaxed));
-        let total = self.steps.value("cart", read_cart).await? * self.payment.quantity;
+        let total = self.steps.value("cart", &(), read_cart).await? * self.payment.quantity;
         if world.fault(5) {
             return Ok(world.choose(&early_statuses));
         }
@@ -215,7 +215,7 @@ impl Attempt<'_> {
         };
         let outcome = self
             .steps
-            .wait_for_payment("payment", expiry, read, cancel)
+            .wait_for_payment("payment", &(), expiry, read, cancel)
             .await;
         let outcome = outcome.inspect_err(|error| {
             let cause = error.source().map(ToString::to_string);
@@ -240,7 +240,7 @@ impl Attempt<'_> {
         self.maybe_fail_between_steps()?;
         loop {
             let check = |is_late| read_payment(process, is_late);
-            let error = match self.steps.wait("payment", expiry, check).await {
+            let error = match self.steps.wait("payment", &(), expiry, check).await {
                 Ok(ending) => return Ok(ending),
                 Err(error) => error,
             };

@@ -27,7 +27,7 @@ impl Workflow for NewToken {
     async fn run(self, outage: &Instant, steps: &mut Steps) -> Result<Self::Response, BoxError> {
         steps.set_reference("secret-reference");
         let generate = async || Ok::<_, BoxError>("secret-result".to_owned());
-        let token: String = steps.value("generate", generate).await?;
+        let token: String = steps.value("generate", &(), generate).await?;
         let is_up = outage.elapsed() > OUTAGE;
         let register = |_| async move { is_up.then_some(()).ok_or("secret-error") };
         steps

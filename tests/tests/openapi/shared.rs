@@ -21,7 +21,7 @@ impl Workflow for Order {
     async fn run(self, (): &(), steps: &mut Steps) -> Result<Json<Self>, BoxError> {
         let check = async |is_late: bool| Ok::<_, BoxError>(is_late.then_some(()));
         steps
-            .wait("payment", Duration::from_hours(1), check)
+            .wait("payment", &(), Duration::from_hours(1), check)
             .await?;
         Ok(Json(self))
     }

@@ -45,7 +45,7 @@ impl Workflow for Overlap {
                 .await
                 .map(drop)
         };
-        Ok(steps.transaction("wait", work).await?)
+        Ok(steps.transaction("wait", &(), work).await?)
     }
 }
 

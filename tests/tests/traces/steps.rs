@@ -63,9 +63,9 @@ impl Workflow for Pay {
     type Response = String;
 
     async fn run(self, runs: &Runs, steps: &mut Steps) -> Result<String, BoxError> {
-        steps.value("price", || work(runs)).await?;
+        steps.value("price", &(), || work(runs)).await?;
         steps
-            .transaction("order", async |_: &mut Tx<Sqlite>| work(runs).await)
+            .transaction("order", &(), async |_: &mut Tx<Sqlite>| work(runs).await)
             .await?;
         Ok(steps.call("charge", "secret", KEYS, |_| work(runs)).await?)
     }
@@ -199,7 +199,7 @@ impl Workflow for Patient {
     async fn run(self, _: &Runs, steps: &mut Steps) -> Result<(), BoxError> {
         let check = async |_| Ok::<_, BoxError>(None);
         Ok(steps
-            .wait("payment", Duration::from_hours(1), check)
+            .wait("payment", &(), Duration::from_hours(1), check)
             .await?)
     }
 }

@@ -97,7 +97,7 @@ impl Workflow for Checkout {
 
     async fn run(self, outbox: &PostgresOutbox, steps: &mut Steps) -> Result<StatusCode, BoxError> {
         let write = async |tx: &mut Tx<Postgres>| order(tx, outbox, &self.first).await;
-        steps.transaction("order", write).await?;
+        steps.transaction("order", &(), write).await?;
         Ok(StatusCode::CREATED)
     }
 }

@@ -134,7 +134,7 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 ///             Ok::<_, Infallible>((is_paid || is_late).then_some(is_paid))
 ///         };
 ///         let is_paid = steps
-///             .wait("payment", Duration::from_hours(24), check)
+///             .wait("payment", &self.id, Duration::from_hours(24), check)
 ///             .await?;
 ///         let close = async |_key| {
 ///             *status.lock().unwrap() = if is_paid { "settled" } else { "overdue" };
@@ -172,7 +172,7 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 /// #             Ok::<_, Infallible>((is_paid || is_late).then_some(is_paid))
 /// #         };
 /// #         let is_paid = steps
-/// #             .wait("payment", Duration::from_hours(24), check)
+/// #             .wait("payment", &self.id, Duration::from_hours(24), check)
 /// #             .await?;
 /// #         let close = async |_key| {
 /// #             *status.lock().unwrap() = if is_paid { "settled" } else { "overdue" };

@@ -67,7 +67,9 @@ impl Services {
             return self.call(steps, step, order).await;
         }
         steps
-            .transaction(step.name(), async |tx| insert(tx, step, order).await)
+            .transaction(step.name(), &order, async |tx| {
+                insert(tx, step, order).await
+            })
             .await
     }
 

@@ -121,7 +121,7 @@ impl Services {
             return self.call(steps, step, item).await;
         }
         steps
-            .transaction(step, async |tx| insert(tx, step, item).await)
+            .transaction(step, item, async |tx| insert(tx, step, item).await)
             .await
     }
 

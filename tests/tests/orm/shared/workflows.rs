@@ -46,7 +46,7 @@ impl Workflow for Breakfast {
 
     async fn run(self, kitchen: &Kitchen, steps: &mut Steps) -> Result<(), BoxError> {
         let tea = async |tx: &mut Tx<Db>| insert(&tx.sea_orm(), "tea").await;
-        steps.transaction("tea", tea).await?;
+        steps.transaction("tea", &(), tea).await?;
         let place = async |tx: &mut Tx<Db>| -> Result<(), BoxError> {
             let order = order::ActiveModel::builder().set_item(&self.item);
             order.save(&tx.sea_orm()).await?;
@@ -55,7 +55,7 @@ impl Workflow for Breakfast {
             tracing::info!("{BEFORE_COMMIT}");
             Ok(kitchen.runs.as_ref().map_or(Ok(()), fail_first)?)
         };
-        steps.transaction("place", place).await?;
+        steps.transaction("place", &(), place).await?;
         tracing::info!("{AFTER_COMMIT}");
         Ok(())
     }

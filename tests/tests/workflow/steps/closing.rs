@@ -171,7 +171,7 @@ pub(crate) async fn an_error_before_the_first_stored_step_frees_the_key(shop: Sh
     let panics = shop.replica_with(async |_| panic!("the test has planned this panic"));
     let fails_in_a_value = shop.replica_with(async |attempt| {
         let read = async || Err::<u16, _>(io::Error::other("no database"));
-        Ok(attempt.steps.value("cart", read).await?)
+        Ok(attempt.steps.value("cart", &(), read).await?)
     });
     let fails_after_a_value = shop.replica_with(async |mut attempt| {
         attempt.read_cart().await?;

@@ -108,7 +108,7 @@ async fn an_effect_in_a_value_after_a_stored_step_is_reported() {
     let message = run(async |mut attempt| {
         attempt.call("charge").await?;
         let ship = async || attempt.provider.send("ship", None, &order("a")).await;
-        attempt.steps.value("parcel", ship).await?;
+        attempt.steps.value("parcel", &(), ship).await?;
         Ok(201)
     });
     let message = message.await.unwrap_err();

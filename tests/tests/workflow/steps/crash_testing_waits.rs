@@ -54,7 +54,7 @@ impl Workflow for Checkout {
         world.lock().workflow_id = steps.id();
         loop {
             let check = async |is_late| Ok::<_, Infallible>(self.check(&mut world.lock(), is_late));
-            match steps.wait("payment", EXPIRY, check).await? {
+            match steps.wait("payment", &(), EXPIRY, check).await? {
                 Status::Paid => break,
                 Status::Cancelled => return Ok(StatusCode::PAYMENT_REQUIRED),
                 _ => {}
@@ -244,7 +244,7 @@ impl Workflow for HostedCheckout {
         };
         Ok(
             match steps
-                .wait_for_payment("payment", EXPIRY, read, cancel)
+                .wait_for_payment("payment", &(), EXPIRY, read, cancel)
                 .await?
             {
                 PaymentOutcome::Paid => StatusCode::CREATED,

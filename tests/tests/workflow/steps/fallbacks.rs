@@ -72,7 +72,7 @@ pub(crate) async fn only_the_warning_of_a_failed_call_says_how_to_end_it(shop: S
     let (log, _guard) = Log::begin();
     let replica = shop.replica_with(async |attempt| {
         let read = async || Err::<(), _>("no price");
-        attempt.steps.value("price", read).await?;
+        attempt.steps.value("price", &(), read).await?;
         Ok(201)
     });
     assert_eq!(replica.pay("a").await, "502 workflow-failed");
@@ -87,6 +87,22 @@ pub(crate) async fn only_the_warning_of_a_failed_call_says_how_to_end_it(shop: S
         "prove that nothing",
         "refund",
     ] {
+        assert!(warning.contains(part), "{warning}");
+    }
+}
+
+pub(crate) async fn the_warning_after_a_try_in_doubt_asks_for_a_lookup_or_a_decision(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
+        let charge = attempt.call("charge").no_effect_if(is_refused);
+        charge.or_result(None).await?;
+        Ok(201)
+    });
+    replica.fail_at("charge", "a", Plan::ServerError).await;
+    let (log, _guard) = Log::begin();
+    replica.fail_at("charge", "a", Plan::RefuseConnection).await;
+    let [warning] = log.with("WARN an attempt").try_into().unwrap();
+    assert!(!warning.contains("or_result"), "{warning}");
+    for part in ["earlier try", "operator", "looks the effect up", "refund"] {
         assert!(warning.contains(part), "{warning}");
     }
 }

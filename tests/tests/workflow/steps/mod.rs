@@ -6,6 +6,7 @@ mod typical_workflow;
 mod setup;
 mod input;
 mod retries;
+mod step_inputs;
 mod write_ahead;
 mod results;
 mod ownership;
@@ -42,6 +43,7 @@ stores! {
         retries::concurrent_retries_continue_a_journal_once,
         retries::a_different_payload_never_takes_over_a_journal,
         retries::a_value_stays_if_the_first_call_had_no_effect,
+        step_inputs::a_result_does_not_go_to_another_item,
         ownership::a_call_may_take_longer_than_the_lease,
         call_safety::a_call_to_a_service_without_keys_is_never_repeated,
         skipping::a_skip_is_stored,
@@ -98,6 +100,9 @@ stores! {
         retries::a_retry_cannot_use_the_price_of_another_item,
         retries::a_value_after_an_effect_is_stored_at_once,
         retries::a_value_is_never_in_doubt,
+        step_inputs::a_read_does_not_continue_with_a_changed_row,
+        step_inputs::a_wait_without_a_result_does_not_check_another_item,
+        step_inputs::no_step_runs_with_an_input_that_is_not_json,
         write_ahead::a_call_is_not_polled_after_its_timeout,
         write_ahead::a_call_that_hangs_times_out_and_stays_in_doubt,
         results::the_first_run_gets_a_result_as_read_back,
@@ -114,6 +119,7 @@ stores! {
         fallbacks::a_fallback_is_only_for_the_errors_of_its_own_condition,
         fallbacks::a_retry_does_not_ship_on_a_refunded_charge,
         fallbacks::only_the_warning_of_a_failed_call_says_how_to_end_it,
+        fallbacks::the_warning_after_a_try_in_doubt_asks_for_a_lookup_or_a_decision,
         fallbacks::no_other_step_starts_after_an_error,
         fallbacks::no_other_step_starts_after_a_step_was_dropped,
         fallbacks::no_response_is_final_after_a_step_was_dropped,

@@ -73,7 +73,7 @@ pub(crate) async fn the_first_run_gets_a_result_as_read_back(shop: Shop) {
     let replica = shop.replica_with(async |attempt| {
         let value = attempt
             .steps
-            .value("value", async || io::Result::Ok(WRITTEN));
+            .value("value", &(), async || io::Result::Ok(WRITTEN));
         assert_eq!(value.await?, READ_BACK);
         assert_eq!(charge_returning(attempt, WRITTEN).await?, READ_BACK);
         Ok(201)
@@ -101,7 +101,9 @@ pub(crate) async fn a_large_number_keeps_its_digits_in_the_journal_and_in_a_deci
     const WEI: u128 = 25_000_000_000_000_000_001;
 
     let replica = shop.replica_with(async |attempt| {
-        let balance = attempt.steps.value("balance", async || io::Result::Ok(WEI));
+        let balance = attempt
+            .steps
+            .value("balance", &(), async || io::Result::Ok(WEI));
         assert_eq!(balance.await?, WEI);
         match charge_returning(attempt, WEI).await? {
             WEI => Err("the invoice cannot be rendered".into()),

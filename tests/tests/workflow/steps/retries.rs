@@ -216,7 +216,7 @@ pub(crate) async fn a_value_is_never_in_doubt(shop: Shop) {
         attempt.call("charge").await?;
         Ok(attempt
             .steps
-            .value("cart", async || Err("no database"))
+            .value("cart", &(), async || Err("no database"))
             .await?)
     });
     assert_eq!(replica.pay("a").await, "502 workflow-failed");
@@ -244,7 +244,7 @@ pub(crate) async fn a_retry_cannot_use_the_price_of_another_item(shop: Shop) {
     let replica = shop.replica_with(async |mut attempt| {
         let item = attempt.amount;
         let price = async || io::Result::Ok(item * 10);
-        attempt.amount = attempt.steps.value("price", price).await?;
+        attempt.amount = attempt.steps.value("price", &(), price).await?;
         attempt.call("charge").await?;
         attempt.amount = item;
         attempt.call("ship").await?;

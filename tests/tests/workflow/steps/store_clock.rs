@@ -281,7 +281,7 @@ async fn the_clock_of_the_store_decides_whether_a_check_is_late() {
     let replica = Shop::on(Arc::clone(&store)).replica_with(async |attempt| {
         let check = async |is_late: bool| Ok::<_, Infallible>(is_late.then_some(201));
         let late_after = Duration::from_hours(1);
-        Ok(attempt.steps.wait("timer", late_after, check).await?)
+        Ok(attempt.steps.wait("timer", &(), late_after, check).await?)
     });
     for (millis, expected) in [
         (0, "202 unfinished"),

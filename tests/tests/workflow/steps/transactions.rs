@@ -58,7 +58,7 @@ enum End {
 /// A step that inserts an event with its own name.
 async fn record<DB: Backend>(attempt: &mut Attempt<'_>, name: &str, end: End) -> Outcome {
     let provider = attempt.provider;
-    let step = attempt.steps.transaction(name, async |tx| {
+    let step = attempt.steps.transaction(name, name, async |tx| {
         insert_event::<DB>(tx, name).await?;
         match end {
             End::Success => {}

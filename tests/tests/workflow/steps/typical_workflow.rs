@@ -37,7 +37,9 @@ impl Workflow for Purchase {
 
     async fn run(self, services: &Services, steps: &mut Steps) -> Result<Response, BoxError> {
         let order = steps
-            .transaction("create-order", async |tx| create_order(tx, &self).await)
+            .transaction("create-order", &self, async |tx| {
+                create_order(tx, &self).await
+            })
             .await?;
         let charge = steps.call("charge", &order, KEYS, |key| {
             services.charge(key, order.total)
@@ -46,7 +48,9 @@ impl Workflow for Purchase {
             return Ok(StatusCode::PAYMENT_REQUIRED.into_response());
         };
         steps
-            .transaction("mark-paid", async |tx| mark_paid(tx, order.id, &id).await)
+            .transaction("mark-paid", &(order.id, &id), async |tx| {
+                mark_paid(tx, order.id, &id).await
+            })
             .await?;
         Ok((StatusCode::CREATED, Json(order)).into_response())
     }

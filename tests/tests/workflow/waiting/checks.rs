@@ -146,7 +146,7 @@ async fn a_value_before_the_first_wait_is_stored_with_it() {
     let shop = Shop::paused().with_script(async |attempt| {
         let (provider, order) = (attempt.provider, attempt.order);
         let read = || provider.pass("rate", order);
-        attempt.steps.value("rate", read).await?;
+        attempt.steps.value("rate", &(), read).await?;
         wait_and_ship(attempt).await
     });
     let front = shop.front();
@@ -277,7 +277,7 @@ async fn a_check_that_only_returns_is_late_is_a_timer() {
         // The second wait has the same name, and a `late_after` of its own.
         for late_after in [HOUR, 10 * MINUTE] {
             let check = async |is_late: bool| Ok::<_, Infallible>(is_late.then_some(()));
-            attempt.steps.wait("timer", late_after, check).await?;
+            attempt.steps.wait("timer", &(), late_after, check).await?;
         }
         attempt.call("ship").await?;
         Ok(SHIPPED)

@@ -144,7 +144,7 @@ pub(crate) async fn a_start_before_its_commit_continues_when_the_row_is_there(sh
     let shop = shop.waiting().with_script(async |mut attempt| {
         let total = *attempt.cart.lock();
         let read = async || (total > 0).then_some(total).ok_or("the row is missing");
-        attempt.amount = attempt.steps.value("row", read).await?;
+        attempt.amount = attempt.steps.value("row", &(), read).await?;
         checkout::charge_and_ship(attempt).await
     });
     *shop.cart.lock() = 0;

@@ -83,7 +83,7 @@ async fn record<DB: Backend>(attempt: &mut Attempt<'_>, name: &str) -> Result<()
         DB::strings(tx, sql).await?;
         Ok(provider.pass(name, order).await?)
     };
-    attempt.steps.transaction(name, insert).await
+    attempt.steps.transaction(name, order, insert).await
 }
 
 pub(crate) async fn with_stock<DB: Backend>(mut attempt: Attempt<'_>) -> Outcome {

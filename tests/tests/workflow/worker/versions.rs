@@ -152,12 +152,12 @@ async fn a_result_with_an_unknown_field_has_a_backoff_after_a_rollback() {
     let (log, _guard) = Log::begin();
     let new = Shop::paused().with_script(async |attempt| {
         let read = async || Ok::<_, Infallible>(json!({"percent": 19, "country": "DE"}));
-        attempt.steps.value("rate", read).await?;
+        attempt.steps.value("rate", &(), read).await?;
         wait_and_ship(attempt).await
     });
     let old = new.with_script(async |attempt| {
         let read = async || Ok::<_, Infallible>(Rate { percent: 19 });
-        attempt.steps.value("rate", read).await?;
+        attempt.steps.value("rate", &(), read).await?;
         wait_and_ship(attempt).await
     });
     new.front().begin("a").await;
@@ -182,12 +182,12 @@ async fn a_result_of_another_type_is_not_quoted_in_the_log_or_in_the_last_error(
     let (log, _guard) = Log::begin();
     let old = Shop::paused().with_script(async |attempt| {
         let read = async || Ok::<_, Infallible>("ch_4242".to_owned());
-        attempt.steps.value("charge-id", read).await?;
+        attempt.steps.value("charge-id", &(), read).await?;
         wait_and_ship(attempt).await
     });
     let new = old.with_script(async |attempt| {
         let read = async || Ok::<_, Infallible>(4242_u64);
-        attempt.steps.value("charge-id", read).await?;
+        attempt.steps.value("charge-id", &(), read).await?;
         wait_and_ship(attempt).await
     });
     old.front().begin("a").await;

@@ -319,10 +319,10 @@ async fn no_error_of_a_workflow_can_forge_a_line_of_the_log() {
     let shop = Shop::leased().with_script(async |attempt| {
         let fail = async || Err::<(), _>(io::Error::other(FORGED));
         match &*attempt.order.number {
-            "step" => attempt.steps.value("read", fail).await?,
+            "step" => attempt.steps.value("read", &(), fail).await?,
             "name" => {
-                drop(attempt.steps.value(FORGED, fail).await);
-                attempt.steps.value("next", fail).await?;
+                drop(attempt.steps.value(FORGED, &(), fail).await);
+                attempt.steps.value("next", &(), fail).await?;
             }
             "panic" => panic!("{FORGED}"),
             _ => return Err(FORGED.into()),
