@@ -2,11 +2,11 @@
 
 use std::{
     fmt,
-    future::Future,
+    future::{Future, ready},
     marker::PhantomData,
     ops::Deref,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
@@ -57,7 +57,7 @@ use crate::{
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct HandlerFuture<F: Future, D = OptionalKey> {
     /// `None` after the first poll.
-    ready: Option<(Start, Handler<F>)>,
+    ready: Option<(Option<Start>, Handler<F>)>,
     running: Option<Running<F>>,
     marker: PhantomData<fn() -> D>,
 }
@@ -114,10 +114,14 @@ struct Handler<F: Future> {
     is_error_without_status: fn(&F::Output) -> bool,
 }
 
+/// A [`Handler`] without its type. The code that runs it is compiled once, and not for each handler.
+struct BoxedHandler {
+    id: HandlerId,
+    future: BoxFuture<'static, Returned>,
+}
+
 /// What must happen before the handler runs. After `Rejected` the handler does not run.
 enum Start {
-    /// The handler needs neither a claim nor a transaction.
-    Plain,
     Keyed {
         request: Arc<engine::Request>,
         keyed: Box<KeyedRequest>,
@@ -205,8 +209,7 @@ impl<F: Future, D> HandlerFuture<F, D> {
         call: impl FnOnce(L, bool) -> HandlerCall<F>,
     ) -> Self {
         let call = call(last.inner, matches!(last.key, Key::Present(_)));
-        let start = Start::new(options, last.key, call.values, call.transaction)
-            .unwrap_or_else(|rejected| Start::Rejected(Box::new(rejected)));
+        let start = Start::new(options, last.key, call.values, call.transaction);
         let handler = Handler {
             id: options.handler_id(),
             future: call.future,
@@ -221,13 +224,24 @@ impl<F: Future, D> HandlerFuture<F, D> {
 }
 
 impl Start {
-    /// Returns an error response if the handler must not run.
+    /// Returns `None` if the handler needs neither a claim nor a transaction.
     fn new(
         options: &Options<'_>,
         key: Key,
         values: FromArguments,
         context: Option<TransactionContext>,
-    ) -> Result<Self, Response> {
+    ) -> Option<Self> {
+        Self::try_new(options, key, values, context)
+            .unwrap_or_else(|rejected| Some(Self::Rejected(Box::new(rejected))))
+    }
+
+    /// Returns an error response if the handler must not run.
+    fn try_new(
+        options: &Options<'_>,
+        key: Key,
+        values: FromArguments,
+        context: Option<TransactionContext>,
+    ) -> Result<Option<Self>, Response> {
         let FromArguments {
             subject,
             key: argument,
@@ -240,7 +254,7 @@ impl Start {
             });
         }
         let Some(mut keyed) = key.resolve(options, argument, compared)? else {
-            return Ok(context.map_or(Self::Plain, |context| Self::Transaction {
+            return Ok(context.map(|context| Self::Transaction {
                 context,
                 verdict_rule: options.verdict.clone(),
             }));
@@ -254,7 +268,24 @@ impl Start {
             None => Arc::new(StoreClaim),
         };
         let request = keyed.identify(options, subject.as_ref(), holder)?;
-        Ok(Self::Keyed { request, keyed })
+        Ok(Some(Self::Keyed { request, keyed }))
+    }
+
+    fn run(self, handler: BoxedHandler) -> BoxFuture<'static, Response> {
+        match self {
+            Self::Keyed { request, keyed } => {
+                let run = async |request: Arc<engine::Request>, lease, keyed| {
+                    let returned = request.watch(handler.future).await;
+                    finish(&request, lease, keyed, returned).await
+                };
+                run_with_key(request, keyed, || None, run).boxed()
+            }
+            Self::Transaction {
+                context,
+                verdict_rule,
+            } => run_without_key(context, verdict_rule, handler).boxed(),
+            Self::Rejected(response) => ready(*response).boxed(),
+        }
     }
 }
 
@@ -349,19 +380,8 @@ where
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some((start, handler)) = self.ready.take() {
             self.running = Some(match start {
-                Start::Plain => Running::Plain(handler.future),
-                Start::Keyed { request, keyed } => {
-                    let run = async |request: Arc<engine::Request>, lease, keyed| {
-                        let returned = request.watch(pin!(handler.run())).await;
-                        finish(&request, lease, keyed, returned).await
-                    };
-                    Running::Guarded(run_with_key(request, keyed, || None, run).boxed())
-                }
-                Start::Transaction {
-                    context,
-                    verdict_rule,
-                } => Running::Guarded(run_without_key(context, verdict_rule, handler).boxed()),
-                Start::Rejected(response) => return Poll::Ready(HandlerResponse::new(*response)),
+                None => Running::Plain(handler.future),
+                Some(start) => Running::Guarded(start.run(handler.boxed())),
             });
         }
         #[expect(clippy::expect_used, reason = "as an `async fn` does")]
@@ -371,7 +391,7 @@ where
             .expect("`HandlerFuture` was polled after it had completed");
         let response = match running {
             Running::Plain(handler) => {
-                without_release(ready!(handler.poll_unpin(cx)).into_response())
+                without_release(ready!(handler.as_mut().poll(cx)).into_response())
             }
             Running::Guarded(response) => ready!(response.poll_unpin(cx)),
         };
@@ -379,17 +399,29 @@ where
     }
 }
 
-impl<F: Future<Output: IntoResponse>> Handler<F> {
-    async fn run(self) -> Returned {
-        let output = self.future.await;
+impl<F: Future<Output: IntoResponse> + Send + 'static> Handler<F> {
+    fn boxed(self) -> BoxedHandler {
+        BoxedHandler {
+            id: self.id,
+            future: Box::pin(self),
+        }
+    }
+}
+
+// An `async fn` would be more code for each handler: see the benchmark `build`.
+impl<F: Future<Output: IntoResponse>> Future for Handler<F> {
+    type Output = Returned;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Returned> {
+        let output = ready!(self.future.as_mut().poll(cx));
         let is_error_without_status = (self.is_error_without_status)(&output);
         let (parts, body) = output.into_response().into_parts();
-        Returned {
+        Poll::Ready(Returned {
             handler: self.id,
             is_error_without_status,
             parts,
             body,
-        }
+        })
     }
 }
 
@@ -553,18 +585,15 @@ async fn finish(
 }
 
 /// Runs a handler in a transaction for a request without a key.
-async fn run_without_key<F>(
+async fn run_without_key(
     TransactionContext {
         runtime,
         transaction,
         finishing_layers,
     }: TransactionContext,
     verdict_rule: VerdictRule,
-    handler: Handler<F>,
-) -> Response
-where
-    F: Future<Output: IntoResponse> + Send + 'static,
-{
+    handler: BoxedHandler,
+) -> Response {
     let name = handler.id.name;
     let token = runtime.engine.uncounted_runs.token();
     if let Err(error) = transaction.begin().await {
@@ -579,7 +608,7 @@ where
     let running = finishing_layers.begin_handler(name, &runtime.engine);
     let run = async move {
         let _guards = (token, running);
-        let returned = handler.run().await;
+        let returned = handler.future.await;
         if returned.verdict(&verdict_rule, &runtime, true) == Verdict::Release {
             transaction.roll_back().await;
         } else if let Err(error) = transaction.commit().await {

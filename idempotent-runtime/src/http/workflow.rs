@@ -26,7 +26,10 @@ use crate::{
     openapi::{RequiredKey, WithWorkflow},
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::Runtime,
-    workflow::{Attempt, FailureKind, Finished, IntoWorkflow, OpenError, StepErrorKind, Workflow},
+    workflow::{
+        Attempt, FailureKind, Finished, IntoWorkflow, JournalDraft, OpenError, StepErrorKind,
+        Workflow,
+    },
 };
 
 /// Like [`HandlerFuture`](super::HandlerFuture), for a handler with the option `workflow`. It runs
@@ -43,6 +46,11 @@ struct Ready<F> {
     start: Result<WorkflowRequest, Response>,
     handler: Pin<Box<F>>,
 }
+
+/// Runs a handler, and prepares the journal of its workflow. The outer error is the response with
+/// which the handler has rejected the request. This type is not generic, so the code that runs it
+/// is compiled once, and not for each handler.
+type BoxedHandler = BoxFuture<'static, Result<Result<JournalDraft, OpenError>, Response>>;
 
 struct WorkflowRequest {
     request: Arc<Request>,
@@ -96,15 +104,9 @@ where
         if let Some(Ready { start, handler }) = self.ready.take() {
             match start.and_then(WorkflowRequest::require::<<F::Output as IntoWorkflow>::Workflow>)
             {
-                Ok(WorkflowRequest {
-                    request,
-                    keyed,
-                    attempt,
-                }) => {
-                    let rejected = Arc::clone(&attempt);
-                    let reference = move || rejected.reference();
-                    let run = |request, lease, keyed| run(request, lease, keyed, attempt, handler);
-                    self.running = Some(Box::pin(run_with_key(request, keyed, reference, run)));
+                Ok(start) => {
+                    let handler = start.open_with(handler);
+                    self.running = Some(start.run(handler));
                 }
                 Err(response) => return Poll::Ready(HandlerResponse::new(response)),
             }
@@ -170,14 +172,34 @@ impl WorkflowRequest {
         runtime.workflows.start_worker(&runtime.engine);
         Ok(self)
     }
+
+    fn open_with<F>(&self, handler: Pin<Box<F>>) -> BoxedHandler
+    where
+        F: Future<Output: IntoWorkflow> + Send + 'static,
+    {
+        let (attempt, request) = (Arc::clone(&self.attempt), Arc::clone(&self.request));
+        Box::pin(async move { Ok(attempt.open(&request, &handler.await.into_workflow()?)) })
+    }
+
+    fn run(self, handler: BoxedHandler) -> BoxFuture<'static, Response> {
+        let Self {
+            request,
+            keyed,
+            attempt,
+        } = self;
+        let rejected = Arc::clone(&attempt);
+        let reference = move || rejected.reference();
+        let run = |request, lease, keyed| run(request, lease, keyed, attempt, handler);
+        Box::pin(run_with_key(request, keyed, reference, run))
+    }
 }
 
-async fn run<F: Future<Output: IntoWorkflow>>(
+async fn run(
     request: Arc<Request>,
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
     attempt: Arc<Attempt>,
-    handler: F,
+    handler: BoxedHandler,
 ) -> Response {
     let replay = |record: &_| {
         replay(
@@ -194,10 +216,8 @@ async fn run<F: Future<Output: IntoWorkflow>>(
         drop(handler);
         Ok(draft)
     } else {
-        handler.await.into_workflow().and_then(|workflow| {
-            attempt
-                .open(&request, &workflow)
-                .map_err(|error| reject_input(&error, &request, &keyed.runtime))
+        handler.await.and_then(|opened| {
+            opened.map_err(|error| reject_input(&error, &request, &keyed.runtime))
         })
     };
     let draft = match opened {

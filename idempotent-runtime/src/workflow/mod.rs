@@ -45,7 +45,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::Notify;
 
 pub(crate) use self::{
-    attempt::Attempt,
+    attempt::{Attempt, JournalDraft},
     error::{AttemptFailure, FailureKind},
     registry::Registry,
     run::{Finished, OpenError},
