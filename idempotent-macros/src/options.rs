@@ -126,16 +126,6 @@ impl AttributeOptions {
         }
     }
 
-    /// The path of the crate `idempotent-runtime`. The compiler reports errors about this path at
-    /// `place`.
-    pub(crate) fn runtime_at(&self, place: Span) -> TokenStream {
-        let tokens = self.runtime.to_token_stream().into_iter().map(|mut token| {
-            token.set_span(token.span().located_at(place));
-            token
-        });
-        tokens.collect()
-    }
-
     /// Reads one option. `earlier` has the names of the options before it.
     fn add(&mut self, item: &NestedMeta, earlier: &[String]) -> Result<()> {
         let Some(name) = option_name(item) else {

@@ -44,10 +44,14 @@ pub(crate) fn is_impl(ty: &Type) -> bool {
 }
 
 pub(crate) fn contains_ident(tokens: TokenStream, name: &str) -> bool {
-    tokens.into_iter().any(|token| match token {
-        TokenTree::Ident(ident) => ident == name,
-        TokenTree::Group(group) => contains_ident(group.stream(), name),
-        _ => false,
+    find_ident(tokens, name).is_some()
+}
+
+pub(crate) fn find_ident(tokens: TokenStream, name: &str) -> Option<Ident> {
+    tokens.into_iter().find_map(|token| match token {
+        TokenTree::Ident(ident) if ident == name => Some(ident),
+        TokenTree::Group(group) => find_ident(group.stream(), name),
+        _ => None,
     })
 }
 
