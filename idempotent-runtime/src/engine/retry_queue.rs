@@ -4,6 +4,7 @@
 //! is over or the process ends. Without the record, a retry would run the handler a second time.
 
 use std::{
+    mem,
     pin::pin,
     sync::{
         Arc,
@@ -50,6 +51,8 @@ pub(super) struct PendingWrite {
     pub(super) last_write: LastWrite,
     /// False if the request has ended before its handler began.
     pub(super) has_run: bool,
+    /// True if this write was sent without an answer, and no failure is reported yet.
+    pub(super) is_unanswered: bool,
     /// Gives the record to duplicates in this process. The worker has none.
     pub(super) leader: Option<Leader>,
     /// Continues until the store has the record, so that the claim prevents duplicates in other
@@ -167,8 +170,8 @@ impl PendingWrite {
                 Err(error) => error,
             };
             // If the write was not sent, because the store is known to be down, there is nothing
-            // new to report.
-            if !error.was_never_sent() {
+            // new to report. But an earlier write without an answer is now known to have failed.
+            if mem::take(&mut self.is_unanswered) || !error.was_never_sent() {
                 self.last_write.report_failure(&request, &error);
             }
             if is_release {

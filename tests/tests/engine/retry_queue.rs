@@ -236,3 +236,43 @@ async fn a_long_queue_does_not_block_the_key_of_a_request_that_never_ran() {
     let retry = replica.send("/closed", "x").await;
     retry.assert_fresh(201);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_last_write_that_is_only_slow_is_no_failure() {
+    let (log, _guard) = Log::begin();
+    for (operation, status) in [(Operation::Complete, 201), (Operation::Release, 402)] {
+        let service = Service::default();
+        let settings = service.settings.clone().store_timeout(millis(1000));
+        let one = service.replica_with(settings);
+        let one = one.next_run(Run::new().status(status));
+        one.link.always(operation, Fault::Delay(millis(700)));
+        one.send("/", "x").await.assert_fresh(status);
+        one.runtime.drain(Duration::from_secs(5)).await.unwrap();
+        assert_eq!(one.link.seen(operation), 2);
+    }
+    assert_eq!(log.with("WARN"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_without_an_answer_is_reported_if_the_store_is_then_found_to_be_down() {
+    let (log, _guard) = Log::begin();
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let service = Service::default();
+    let settings = service.settings.clone().store_timeout(millis(1000));
+    let one = service.replica_with(settings);
+    one.link.next(Operation::Complete, Fault::Hang);
+    let first = one.spawn("/", "x");
+    until(|| one.link.seen(Operation::Complete) == 1).await;
+
+    // Another request finds the outage, so the retry queue does not send the record.
+    one.link.down(Fault::Fail);
+    one.spawn_with("/closed", "other", "x").await.unwrap();
+    first.await.unwrap().assert_fresh(201);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(log.with("is not confirmed yet").len(), 1);
+    let metrics = recorder.handle().render();
+    let mut degraded = metrics.lines().filter(|line| line.contains("_degraded{"));
+    let is_counted = |line: &str| line.contains(r#""complete""#) && line.ends_with(" 1");
+    assert!(degraded.any(is_counted), "{metrics}");
+}
