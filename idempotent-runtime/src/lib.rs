@@ -148,6 +148,13 @@ mod settings;
     feature = "redis-rustls"
 ))]
 mod tls;
+#[cfg(any(
+    feature = "nats",
+    feature = "postgres",
+    feature = "rabbitmq",
+    feature = "redis"
+))]
+mod server_url;
 mod error;
 mod clock;
 mod random;

@@ -83,6 +83,8 @@ struct Rules {
     loss: Option<(Loss, Then)>,
     /// The network stalls after a request that contains these bytes.
     stall_after: Option<Vec<u8>>,
+    /// A new connection carries nothing for this time.
+    handshake: Duration,
 }
 
 /// A change of the rules, and a channel that confirms it.
@@ -107,6 +109,7 @@ impl Proxy {
             stranded: 0,
             loss: None,
             stall_after: None,
+            handshake: Duration::ZERO,
         };
         let connection = Connection {
             number: 0,
@@ -141,6 +144,16 @@ impl Proxy {
             connections,
             thread: Some(thread),
         }
+    }
+
+    /// Starts a proxy that puts the server one `round_trip` away. A new connection needs three more
+    /// round trips, as TCP and TLS do.
+    #[must_use]
+    pub fn distant(server: SocketAddr, round_trip: Duration) -> Self {
+        let proxy = Self::to(server);
+        proxy.delay(round_trip);
+        proxy.change(move |rules| rules.handshake = round_trip * 3);
+        proxy
     }
 
     /// The address for clients.
@@ -333,7 +346,12 @@ struct Dialogue {
 
 impl Connection {
     async fn run(self, client: TcpStream) {
-        let server = self.rules.borrow().server;
+        let Rules {
+            server, handshake, ..
+        } = *self.rules.borrow();
+        if !handshake.is_zero() {
+            tokio::time::sleep(handshake).await;
+        }
         let Ok(server) = TcpStream::connect(server).await else {
             return;
         };

@@ -89,6 +89,8 @@ async fn errors_name_the_cause_but_not_the_password() {
         (&stranger, Store, "does not exist"),
         ("mysql://u:secret@h/d", Configuration, "malformed"),
         ("postgres://u:secret/@h/d", Configuration, "malformed"),
+        ("postgres://u:1#secret@h/d", Configuration, "percent-encode"),
+        ("postgres://u:1/secret@h/d", Configuration, "percent-encode"),
         (
             "postgres://h?sslmode=require;password=secret",
             Configuration,

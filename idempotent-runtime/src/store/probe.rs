@@ -13,7 +13,7 @@ use futures_util::TryFutureExt as _;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{Result, Store, StoreError};
-use crate::clock;
+use crate::clock::{self, Instant};
 
 /// If timers or blocking tasks start later than this, a timeout says nothing about the store.
 const MAX_EXECUTOR_DELAY: Duration = Duration::from_millis(250);
@@ -31,18 +31,27 @@ struct ProbeProgress {
     is_reachable: bool,
     /// The store can be read, even if the rest of the probe fails.
     is_readable: bool,
+    /// When the timeout of the probe has last begun again.
+    restarted_at: Option<Instant>,
 }
 
 /// Probes `store`. If its server is known to be reachable after `limit`, the probe gets this time
 /// once more, so that a slow link can connect. After that the store is busy.
 pub(crate) async fn with_timeout(limit: Duration, store: &dyn Store) -> Result<()> {
     let probe = async {
-        let began = clock::now();
+        let mut began = clock::now();
         // Name resolution waits in the same queue as this task.
         let blocking_delay = spawn_blocking(move || began.elapsed());
         let mut probe = store.probe();
-        if let Some(answer) = clock::suspend_aware_timeout(limit, &mut probe).await {
-            return answer;
+        loop {
+            let time_left = limit.saturating_sub(began.elapsed());
+            if let Some(answer) = clock::suspend_aware_timeout(time_left, &mut probe).await {
+                return answer;
+            }
+            match PROGRESS.with(Cell::get).restarted_at {
+                Some(restarted_at) if restarted_at > began => began = restarted_at,
+                _ => break,
+            }
         }
         // `clock::suspend_aware_timeout` waits twice if its first timer fires late.
         let is_executor_late = began.elapsed() > limit * 2 + MAX_EXECUTOR_DELAY;
@@ -143,12 +152,23 @@ pub(super) fn mark_reachable() {
     });
 }
 
+/// Gives the running probe its whole time again, because a sentinel has replied. The logins at a
+/// distant sentinel must not use up the time of its master, which may still be down.
+#[cfg(feature = "redis")]
+pub(super) fn restart_timeout() {
+    update(|progress| ProbeProgress {
+        restarted_at: Some(clock::now()),
+        ..progress
+    });
+}
+
 /// Tells the running probe that the store can be read, and that the probe continues with a server
 /// that has not replied yet.
 pub(super) fn mark_readable() {
-    update(|_| ProbeProgress {
+    update(|progress| ProbeProgress {
         is_reachable: false,
         is_readable: true,
+        ..progress
     });
 }
 

@@ -93,6 +93,18 @@ impl PostgresServer {
         Self::with_rules(certificate, key, "host all all 127.0.0.1/32 trust\n")
     }
 
+    /// Starts a server at which each role but `postgres` must log in with SCRAM.
+    ///
+    /// # Panics
+    ///
+    /// As [`start`](Self::start).
+    #[must_use]
+    pub fn with_passwords() -> Self {
+        let rules =
+            "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n";
+        Self::with_files(&["fsync = off"], &[("pg_hba.conf", rules)])
+    }
+
     fn with_rules(certificate: &str, key: &str, rules: &str) -> Self {
         let files = [
             ("server.crt", certificate),

@@ -52,6 +52,16 @@ async fn wrong_arguments_are_errors() {
 }
 
 #[tokio::test]
+async fn a_reserved_character_in_a_password_is_an_error_that_asks_for_percent_encoding() {
+    for password in ["1#secret", "1?secret", "1/secret", "k/secret"] {
+        let url = format!("redis://user:{password}@localhost");
+        let message = rejected(&url, NAMESPACE, ErrorKind::Configuration).await;
+        assert!(message.contains("percent-encode"), "{message}");
+        assert!(!message.contains("secret"), "{message}");
+    }
+}
+
+#[tokio::test]
 async fn a_failed_probe_has_the_error_of_redis_as_source() {
     let store = store_at("redis://user:secret@127.0.0.1:1").await;
     let error = store.probe().await.unwrap_err();

@@ -22,6 +22,8 @@ mod leases;
 mod once;
 mod unknown_outcome;
 mod without_journals;
+#[cfg(feature = "servers")]
+mod distance;
 mod contract;
 mod memory;
 mod cache_and_lock;

@@ -13,6 +13,7 @@ use super::options::NatsOptions;
 use crate::{
     error::{Error, ErrorKind},
     messages::outcome::Failure,
+    server_url::has_unencoded_password,
     tls,
 };
 
@@ -29,7 +30,9 @@ impl Connection {
         let parse = |url: &str| {
             let server: ServerAddr = url.trim().parse().ok()?;
             // The client would ignore credentials in the address.
-            let has_credentials = server.has_user_pass() || server.password().is_some();
+            let has_credentials = server.has_user_pass()
+                || server.password().is_some()
+                || has_unencoded_password(url);
             (url.contains("://") && !server.host().is_empty() && !has_credentials).then_some(server)
         };
         // The error does not quote the address, which may contain a password.

@@ -17,7 +17,10 @@ use lapin::{
 use tokio::time::timeout;
 
 pub use self::{consumer::RabbitMq, publisher::RabbitPublisher};
-use crate::error::{Error, ErrorKind};
+use crate::{
+    error::{Error, ErrorKind},
+    server_url::has_unencoded_password,
+};
 
 /// In seconds. RabbitMQ and this process send each other a heartbeat at least this often. The URL
 /// can set another interval. If no heartbeat arrives for two intervals, all calls on the connection
@@ -27,12 +30,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads an address such as `amqp://user:password@host:5672/vhost`.
 fn parse(url: &str) -> Result<AMQPUri, Error> {
-    let mut uri: AMQPUri = url.parse().map_err(|_| {
+    let uri = url.parse().ok().filter(|_| !has_unencoded_password(url));
+    let mut uri: AMQPUri = uri.ok_or_else(|| {
         // The error of the parser is not shown, because it may quote the address, which contains a
         // password.
         let reason = "the address of RabbitMQ is not valid: it must look like \
             `amqp://user:password@host:5672/vhost`, with special characters of the password \
-            encoded as in any URL";
+            percent-encoded";
         Error::new(ErrorKind::Configuration, reason)
     })?;
     if uri.scheme == AMQPScheme::AMQPS {

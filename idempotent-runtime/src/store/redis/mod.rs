@@ -163,7 +163,8 @@ pub struct RedisStore {
 
 impl RedisStore {
     /// Connects to one server. The URL is `redis://[user:password@]host[:port][/database]`,
-    /// `rediss://` for [TLS](crate::guide::servers#tls), or `unix:///path`.
+    /// `rediss://` for [TLS](crate::guide::servers#tls), or `unix:///path`. Percent-encode special
+    /// characters in the password.
     ///
     /// The `namespace` separates the keys of several services on one server. All replicas of a
     /// service use the same namespace. It has 1 to 64 characters of printable ASCII without spaces

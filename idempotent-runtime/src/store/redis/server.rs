@@ -24,7 +24,9 @@ use super::{
     wake_waiters::Waiters,
 };
 use crate::{
+    clock,
     error::{Error, ErrorKind},
+    server_url::has_unencoded_password,
     store::probe,
 };
 
@@ -33,6 +35,8 @@ const REUSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// If a new connection takes longer, an old connection that works is kept. A cluster with a hung
 /// node needs about half of this time.
 const REPLACE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A login at a node of a cluster gets at least this time.
+const MIN_NODE_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) enum Server {
     Single(Box<ConnectionInfo>),
@@ -145,6 +149,7 @@ impl Server {
                 let masters = sentinels.iter().map(|sentinel| {
                     Box::pin(async move {
                         let server = find_master(sentinel, master).await?;
+                        probe::restart_timeout();
                         self.open_single(server, old, persistence).await
                     })
                 });
@@ -246,12 +251,20 @@ impl Server {
         {
             return Ok(Link::Cluster(cluster.clone()));
         }
+        // One login shows how far away the cluster is. Its error also names the reason, such as a
+        // wrong password, which the error of the cluster client does not.
+        let began = clock::now();
+        let logins = nodes.iter().map(|node| Box::pin(connect(node.clone())));
+        first_success(logins.collect()).await?;
+        probe::mark_reachable();
+        let node_timeout = MIN_NODE_TIMEOUT.max(began.elapsed() * 2);
+
         let client = ClusterClient::builder(nodes.to_vec())
             .tcp_settings(tcp_settings())
             // redis-rs first waits for all addresses that the application has named, then for all
             // nodes that these have reported. One that does not answer must not use up the time for
             // the whole attempt.
-            .connection_timeout(Duration::from_millis(300))
+            .connection_timeout(node_timeout)
             // Longer than the largest `store_timeout`, so that only `store_timeout` limits a
             // command.
             .response_timeout(Duration::from_secs(61))
@@ -260,19 +273,12 @@ impl Server {
             .min_retry_wait(10)
             .max_retry_wait(50)
             .build()?;
-        let link = match client.get_async_connection().await {
-            Ok(cluster) => Link::Cluster(cluster),
-            Err(error) => {
-                // This error does not name the reason, for example a wrong password. The error of a
-                // single node does, so connect to each node.
-                let nodes = nodes.iter().map(|node| Box::pin(connect(node.clone())));
-                first_success(nodes.collect()).await?;
-                return Err(explain_handshake(busy(format!(
-                    "a node answers, but the cluster cannot be used: {error}"
-                ))));
-            }
-        };
-        probe::mark_reachable();
+        let cluster = client.get_async_connection().await.map_err(|error| {
+            explain_handshake(busy(format!(
+                "a node answers, but the cluster cannot be used: {error}"
+            )))
+        })?;
+        let link = Link::Cluster(cluster);
         check(self, link.info().await, check_reason(old), persistence)?;
         Ok(link)
     }
@@ -287,6 +293,7 @@ async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<Con
         // The password in the URL is meant for the master. This sentinel rejects it, so try without
         // a password.
         Err(error) if is_rejection(&error) => {
+            probe::restart_timeout();
             let settings = RedisConnectionInfo::default();
             connect(sentinel.clone().set_redis_settings(settings)).await?
         }
@@ -337,9 +344,18 @@ pub(super) fn parse_all<U: AsRef<str>>(
 
 pub(super) fn parse(url: &str) -> Result<ConnectionInfo, Error> {
     // The URL is not part of the message, because it may contain a password.
+    let invalid = || {
+        configuration("a Redis URL is invalid").with_advice(
+            "Write it like `redis://USER:PASSWORD@HOST:6379`, and percent-encode special \
+             characters, such as `#` as `%23`",
+        )
+    };
+    if has_unencoded_password(url) {
+        return Err(invalid());
+    }
     let server = url
         .into_connection_info()
-        .map_err(|error| configuration("a Redis URL is invalid").with_source(error))?;
+        .map_err(|error| invalid().with_source(error))?;
     // The master behind a sentinel and the nodes of a cluster use TLS only if this URL does.
     if matches!(server.addr(), ConnectionAddr::TcpTls { .. }) {
         #[cfg(feature = "redis-rustls")]

@@ -140,7 +140,7 @@ fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
         }
         (SqlErrorKind::Busy, None) => {
             "Other commands use the whole pool, or write to the SQLite file: look for a handler \
-             that waits while it holds a transaction"
+             that waits while it holds a transaction. A distant database needs a larger pool"
         }
         (SqlErrorKind::Busy, Some("55P03")) => {
             "Another transaction holds a lock that this command needs"

@@ -121,8 +121,10 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
     let options = none().user_and_password("billing", "secret");
     assert_logs_in(user, options.try_reply_prefix("_INBOX_billing").unwrap()).await;
 
-    let error = Nats::new("nats://user:secret@host", "billing").unwrap_err();
-    assert!(!format!("{error:?}").contains("secret"));
+    for url in ["nats://user:secret@host", "nats://user:1#secret@host"] {
+        let error = Nats::new(url, "billing").unwrap_err();
+        assert!(!format!("{error:?}").contains("secret"));
+    }
 }
 
 #[tokio::test]

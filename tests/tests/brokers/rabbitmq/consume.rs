@@ -215,6 +215,15 @@ async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
     assert_eq!(exchange.len("billing.dead").await, Some(0));
 }
 
+#[test]
+fn a_reserved_character_in_a_password_is_an_error_that_asks_for_percent_encoding() {
+    for url in ["amqp://user:1#secret@host", "amqp://user:1/secret@host/%2f"] {
+        let message = format!("{:?}", RabbitMq::new(url, "billing").unwrap_err());
+        assert!(message.contains("percent-encoded"), "{message}");
+        assert!(!message.contains("secret"), "{message}");
+    }
+}
+
 #[tokio::test]
 async fn an_invalid_name_ends_the_consumer_at_once() {
     let payments = Payments::new().await;

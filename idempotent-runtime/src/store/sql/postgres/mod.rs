@@ -24,7 +24,7 @@ use super::{
     timeout::TIMEOUT,
     values::Columns,
 };
-use crate::error::Error;
+use crate::{error::Error, server_url::has_unencoded_password};
 
 impl SqlDatabase for Postgres {}
 
@@ -38,7 +38,8 @@ impl Driver for Postgres {
 
     async fn open_pool(url: &str) -> Result<PgPool, Error> {
         const EXAMPLE: &str = "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full";
-        let options = has_known_parameters(url).then(|| database_url::parse::<Self>(url));
+        let is_valid = has_known_parameters(url) && !has_unencoded_password(url);
+        let options = is_valid.then(|| database_url::parse::<Self>(url));
         let options = options
             .flatten()
             .ok_or_else(|| database_url::malformed(EXAMPLE))?;
