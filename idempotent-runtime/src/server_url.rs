@@ -8,19 +8,20 @@
 pub(crate) fn has_unencoded_password(url: &str) -> bool {
     let (url, fragment) = url.split_once('#').unwrap_or((url, ""));
     let (url, query) = url.split_once('?').unwrap_or((url, ""));
-    let (_, url) = url.split_once("://").unwrap_or_default();
+    let (scheme, url) = url.split_once("://").unwrap_or_default();
     let (address, path) = url.split_once('/').unwrap_or((url, ""));
 
     let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
     if fragment.contains('@') || names.any(|name| name.contains('@')) {
         return true;
     }
-    // The path may be the rest of a password if the address looks like `USER:DIGITS`. It is
-    // certainly so if there is no port, or if a port or another path follows the `@`.
+    let Some((_, host)) = path.rsplit_once('@') else {
+        // Over TCP, Redis takes no login from the parameters.
+        return scheme.starts_with("redis") && path.is_empty() && query.contains('@');
+    };
+    // An address does not end with a colon, and the name of a database has no port and no path.
     let may_be_login = address.contains(':') && !address.contains('@');
-    path.rsplit_once('@').is_some_and(|(_, host)| {
-        may_be_login && (address.ends_with(':') || host.contains([':', '/']))
-    })
+    may_be_login && (address.ends_with(':') || host.contains([':', '/']))
 }
 
 #[cfg(test)]
@@ -34,6 +35,8 @@ mod tests {
             "redis://user:#kq@host",
             "redis://user:p@ss#kq@host",
             "redis://user:1?kq@host:6379",
+            "redis://user:1?k=q@host",
+            "redis://:p@ss?k=q@host",
             "amqp://user:/kq@host",
             "amqp://user:1/kq@host:5672",
             "postgres://user:1/kq@host/db",
@@ -52,6 +55,7 @@ mod tests {
             "amqp://host:5672/orders@eu",
             "amqp://user:secret@host:5672/orders@eu/1",
             "postgres://host/db?user=a@b",
+            "postgres://host:5432?user=a@b",
             "postgres://[::1]:5432/db@eu?user=a@b&password=c@d:e",
         ] {
             assert!(!has_unencoded_password(url), "{url}");

@@ -118,7 +118,7 @@ async fn a_distant_cluster_runs_each_key_once() {
 }
 
 #[tokio::test]
-async fn a_distant_postgres_runs_each_key_once_and_reports_no_failed_record() {
+async fn a_distant_postgres_runs_each_key_once_and_reports_no_failure() {
     let (log, _guard) = Log::begin();
     let server = PostgresServer::with_passwords();
     let admin = server.pool(1);
@@ -130,5 +130,5 @@ async fn a_distant_postgres_runs_each_key_once_and_reports_no_failed_record() {
     let url = format!("postgres://app:{ENCODED}@{}/postgres", proxy.address());
     let connect = || PostgresStore::connect(&url, NAMESPACE);
     assert_each_key_runs_once(async || connect().await.unwrap()).await;
-    assert_eq!(log.with("is not confirmed yet"), [""; 0]);
+    assert_eq!(log.with("a command to the store has failed"), [""; 0]);
 }

@@ -203,7 +203,8 @@ impl RedisStore {
         Self::open(server, namespace).await
     }
 
-    /// Connects to a cluster. `urls` are the addresses of some of its nodes.
+    /// Connects to a cluster. `urls` are the addresses of some of its nodes. Name several, because
+    /// the store cannot follow a failover while all of them hang.
     ///
     /// # Errors
     ///

@@ -32,8 +32,8 @@ use crate::{
 
 /// An existing connection is only kept if it answers in this time.
 const REUSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// If a new connection takes longer, an old connection that works is kept. A cluster with a hung
-/// node needs about half of this time.
+/// If a new connection takes longer, an old connection that works is kept. A nearby cluster with a
+/// hung node needs about half of this time.
 const REPLACE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A login at a node of a cluster gets at least this time.
 const MIN_NODE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -257,7 +257,7 @@ impl Server {
         let logins = nodes.iter().map(|node| Box::pin(connect(node.clone())));
         first_success(logins.collect()).await?;
         probe::mark_reachable();
-        let node_timeout = MIN_NODE_TIMEOUT.max(began.elapsed() * 2);
+        let node_timeout = MIN_NODE_TIMEOUT.max(began.elapsed() * 3 / 2);
 
         let client = ClusterClient::builder(nodes.to_vec())
             .tcp_settings(tcp_settings())
