@@ -50,8 +50,9 @@ pub enum ErrorKind {
     /// is a stream that can be sent only once.
     Request,
     /// The module `client` cannot connect, but an earlier call with the same request may have taken
-    /// effect. The source is the connection error.
-    OutcomeUnknown,
+    /// effect. The source is the connection error. A timeout in the same call is returned as it
+    /// is, and may have taken effect too.
+    EarlierCallInDoubt,
     /// An id, version, cursor, input or message is malformed, or a decision does not fit its
     /// journal.
     InvalidArgument,

@@ -94,7 +94,7 @@
 //! | response | what the client does |
 //! |---|---|
 //! | none: a connection error, a timeout, or a truncated response | retries |
-//! | none, and a retry cannot help: `reqwest` has no TLS, a certificate is not accepted, a redirect cannot be followed | returns the error at once |
+//! | none, and a retry cannot help: `reqwest` has no TLS, a certificate is not accepted, a redirect cannot be followed | gives up at once |
 //! | 408, 425, 429, 5xx | retries |
 //! | 409 `in-flight`, or another 4xx with `Retry-After` | retries |
 //! | another 409, while the server may still work on an earlier attempt | retries, for as long as an attempt may [take](Retry::timeout) |
@@ -125,9 +125,10 @@
 //!
 //! An earlier call can leave such a doubt too, if an [`Intent`] or another middleware sends the
 //! request again. An intent that was deserialized always counts as sent before. A connection error
-//! then has the kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown), and its `is_connect()`
-//! is false. The client knows nothing about other calls with your own key. And a response that is
-//! not final, such as a 401, says nothing about the attempts before it.
+//! then becomes an error of this middleware, whose `is_connect()` is false. It contains an
+//! [`Error`](crate::Error) of the kind [`EarlierCallInDoubt`](crate::ErrorKind::EarlierCallInDoubt).
+//! The client knows nothing about other calls with your own key. And a response that is not final,
+//! such as a 401 or a 429, never proves that earlier calls had no effect.
 //!
 //! A request whose body is a stream is rejected before it is sent, because a stream can be sent
 //! only once.
@@ -143,8 +144,9 @@
 //!
 //! `reqwest` follows redirects. After a 307 or 308 it sends the same request to the other URL, with
 //! its key and its body. After a 301, 302 or 303 it turns a POST into a GET. A 200 then looks like
-//! success although the work was not done, for example if the URL has `http` instead of `https`. So
-//! let the client return these responses:
+//! success although the work was not done, for example if the URL has `http` instead of `https`. And
+//! if the other URL cannot be reached, the connection error hides that the first server may have
+//! done the work. So let the client return these responses:
 //!
 //! ```
 //! use reqwest::redirect::Policy;

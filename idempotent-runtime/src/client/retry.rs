@@ -252,7 +252,7 @@ impl Middleware for Retry {
             }
 
             // A request without a key, such as a GET, has no effect.
-            let may_have_effect = key.is_some() && earlier.lock().may_have_taken_effect();
+            let may_have_effect = key.is_some() && earlier.lock().leave_doubt();
             let gives_up = attempt.decision == RetryDecision::Retry || attempt.is_error();
             if gives_up {
                 log_end(&request, key_end, &attempt, attempts, may_have_effect);
@@ -260,13 +260,18 @@ impl Middleware for Retry {
             if attempt.is_final_success() {
                 id.finish(extensions);
             }
-            let hides_doubt = gives_up && may_have_effect && !leaves_doubt;
             let is_stopped = attempt.is_timeout() && start.elapsed() >= self.deadline;
-            let reported = in_doubt
-                .filter(|in_doubt| hides_doubt || (is_stopped && in_doubt.is_server_error()))
-                .unwrap_or(attempt);
+            let reported = match in_doubt {
+                // The last attempt would say that nothing has happened.
+                Some(in_doubt) if gives_up && may_have_effect && !leaves_doubt => in_doubt,
+                // A 5xx says more than the timeout that our own deadline has caused.
+                Some(in_doubt) if is_stopped && in_doubt.is_server_error() => in_doubt,
+                _ => attempt,
+            };
             return match reported.finish(attempts, &self.replay_header) {
-                Err(error) if error.is_connect() && may_have_effect => Err(outcome_unknown(error)),
+                Err(error) if error.is_connect() && may_have_effect => {
+                    Err(earlier_call_in_doubt(error))
+                }
                 result => result,
             };
         }
@@ -274,10 +279,10 @@ impl Middleware for Retry {
 }
 
 /// Wraps a connection error, which alone would say that the request has never left.
-fn outcome_unknown(connection_error: Error) -> Error {
+fn earlier_call_in_doubt(connection_error: Error) -> Error {
     let message = "the client cannot connect, but an earlier call with this request may have taken \
         effect: use the same key if you send it again";
-    let error = error::Error::new(ErrorKind::OutcomeUnknown, message);
+    let error = error::Error::new(ErrorKind::EarlierCallInDoubt, message);
     Error::middleware(error.with_source(connection_error))
 }
 

@@ -20,7 +20,8 @@ pub(super) struct EarlierAttempts {
 }
 
 impl EarlierAttempts {
-    pub(super) fn may_have_taken_effect(&self) -> bool {
+    /// True if any of these attempts may have taken effect.
+    pub(super) fn leave_doubt(&self) -> bool {
         self.is_in_doubt || self.lost_at.is_some()
     }
 }

@@ -26,13 +26,13 @@ fn intent(server: &Server) -> Intent {
 }
 
 #[track_caller]
-fn assert_outcome_unknown(error: &Error) {
+fn assert_earlier_call_in_doubt(error: &Error) {
     assert!(!error.is_connect(), "{error:?}");
     let kind = match error {
         Error::Middleware(error) => error.downcast_ref().map(idempotent_runtime::Error::kind),
         Error::Reqwest(_) => None,
     };
-    assert_eq!(kind, Some(ErrorKind::OutcomeUnknown), "{error:?}");
+    assert_eq!(kind, Some(ErrorKind::EarlierCallInDoubt), "{error:?}");
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn the_doubt_of_an_earlier_call_is_no_connection_error() {
         let server = Server::stopping_after(&[act, status(401)]).await;
         let intent = intent(&server);
         assert_eq!(client.send(&intent).await.unwrap().status(), 401);
-        assert_outcome_unknown(&client.send(&intent).await.unwrap_err());
+        assert_earlier_call_in_doubt(&client.send(&intent).await.unwrap_err());
     }
 }
 
@@ -95,5 +95,5 @@ async fn an_earlier_process_may_have_sent_a_stored_intent() {
     let stored = serde_json::to_string(&intent(&server)).unwrap();
     let intent = serde_json::from_str(&stored).unwrap();
     let sent = client(quick().attempts(1)).send(&intent).await;
-    assert_outcome_unknown(&sent.unwrap_err());
+    assert_earlier_call_in_doubt(&sent.unwrap_err());
 }
