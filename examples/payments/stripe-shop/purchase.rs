@@ -80,7 +80,7 @@ impl Workflow for Purchase {
 async fn announce(shop: &Shop, steps: &mut Steps, order: Order) -> Result<Response, BoxError> {
     let event = OrderShipped { order: order.id };
     steps
-        .transaction("shipped", &event, async |tx: &mut Tx<Postgres>| {
+        .transaction("shipped", &order.id, async |tx: &mut Tx<Postgres>| {
             order.set_state(tx, "shipped").await?;
             shop.outbox.publish(tx, &event).await
         })

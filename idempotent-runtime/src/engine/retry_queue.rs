@@ -170,7 +170,7 @@ impl PendingWrite {
                 Err(error) => error,
             };
             // If the write was not sent, because the store is known to be down, there is nothing
-            // new to report. But an earlier write without an answer is now known to have failed.
+            // new to report. But the earlier write without an answer is not reported yet.
             if mem::take(&mut self.is_unanswered) || !error.was_never_sent() {
                 self.last_write.report_failure(&request, &error);
             }

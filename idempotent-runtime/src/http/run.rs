@@ -57,7 +57,7 @@ use crate::{
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct HandlerFuture<F: Future, D = OptionalKey> {
     /// `None` after the first poll.
-    ready: Option<(Option<Start>, Handler<F>)>,
+    ready: Option<Ready<F>>,
     running: Option<Running<F>>,
     marker: PhantomData<fn() -> D>,
 }
@@ -105,6 +105,12 @@ impl<T, D> fmt::Debug for HandlerResponse<T, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.response.fmt(f)
     }
+}
+
+struct Ready<F: Future> {
+    /// `None` if the handler needs neither a claim nor a transaction.
+    start: Option<Start>,
+    handler: Handler<F>,
 }
 
 /// A handler that was called, but has not begun.
@@ -192,7 +198,7 @@ impl<F: Future, D> HandlerFuture<F, D> {
     #[expect(clippy::expect_used, reason = "documented, and only for tests")]
     #[must_use]
     pub fn into_inner(self) -> Pin<Box<F>> {
-        let (_, handler) = self.ready.expect(
+        let Ready { handler, .. } = self.ready.expect(
             "`HandlerFuture::into_inner` was called too late: call it before you poll the \
              `HandlerFuture`",
         );
@@ -216,7 +222,7 @@ impl<F: Future, D> HandlerFuture<F, D> {
             is_error_without_status: call.is_error_without_status,
         };
         Self {
-            ready: Some((start, handler)),
+            ready: Some(Ready { start, handler }),
             running: None,
             marker: PhantomData,
         }
@@ -378,7 +384,7 @@ where
     type Output = HandlerResponse<F::Output, D>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some((start, handler)) = self.ready.take() {
+        if let Some(Ready { start, handler }) = self.ready.take() {
             self.running = Some(match start {
                 None => Running::Plain(handler.future),
                 Some(start) => Running::Guarded(start.run(handler.boxed())),

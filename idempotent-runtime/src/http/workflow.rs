@@ -50,7 +50,7 @@ struct Ready<F> {
 /// Runs a handler, and prepares the journal of its workflow. The outer error is the response with
 /// which the handler has rejected the request. This type is not generic, so the code that runs it
 /// is compiled once, and not for each handler.
-type BoxedHandler = BoxFuture<'static, Result<Result<JournalDraft, OpenError>, Response>>;
+type Opening = BoxFuture<'static, Result<Result<JournalDraft, OpenError>, Response>>;
 
 struct WorkflowRequest {
     request: Arc<Request>,
@@ -173,7 +173,7 @@ impl WorkflowRequest {
         Ok(self)
     }
 
-    fn open_with<F>(&self, handler: Pin<Box<F>>) -> BoxedHandler
+    fn open_with<F>(&self, handler: Pin<Box<F>>) -> Opening
     where
         F: Future<Output: IntoWorkflow> + Send + 'static,
     {
@@ -181,7 +181,7 @@ impl WorkflowRequest {
         Box::pin(async move { Ok(attempt.open(&request, &handler.await.into_workflow()?)) })
     }
 
-    fn run(self, handler: BoxedHandler) -> BoxFuture<'static, Response> {
+    fn run(self, handler: Opening) -> BoxFuture<'static, Response> {
         let Self {
             request,
             keyed,
@@ -199,7 +199,7 @@ async fn run(
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
     attempt: Arc<Attempt>,
-    handler: BoxedHandler,
+    handler: Opening,
 ) -> Response {
     let replay = |record: &_| {
         replay(

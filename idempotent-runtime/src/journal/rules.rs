@@ -275,8 +275,8 @@ impl Journal {
         self.park_if_undecided();
     }
 
-    /// The time since the last step that has ended, or since the opening. If the clock was set back
-    /// behind that moment, the distance counts, so that the backoff does not stay at its minimum.
+    /// The time since the last step that has ended, or since the opening. This is an absolute
+    /// difference, so that a clock that was set back does not keep the backoff at its minimum.
     fn time_without_progress(&self) -> Duration {
         let ended = self.content.steps.iter().rfind(|step| step.has_ended());
         let since = ended.map_or(self.opened_at, |step| step.last_try);

@@ -45,9 +45,9 @@ settings! {
         /// The longest time between a failed attempt and the next one of the worker. The backoff
         /// starts at one second and doubles, and jitter takes up to half of it. A client's retry
         /// waits for it only after a failed check of a wait, or after ten failures in a row. However
-        /// often a client retries, a backoff is at most about as long as the workflow has been
-        /// failing. While a provider is down, each [wait](crate::workflow::Steps::wait) checks at
-        /// this interval, so raise it if that would exceed the provider's rate limit.
+        /// often a client retries, a backoff is at most about as long as the time since the last
+        /// step has ended. While a provider is down, each [wait](crate::workflow::Steps::wait) checks
+        /// at this interval, so raise it if that would exceed the provider's rate limit.
         max_backoff: Duration = 5 * MINUTE, MILLISECOND..=24 * HOUR;
 
         /// How many attempts of each registered workflow the worker of this replica runs at the same

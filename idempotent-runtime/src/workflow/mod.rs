@@ -271,9 +271,13 @@ impl<W: Workflow, E: IntoResponse> IntoWorkflow for Result<W, E> {
 ///
 /// The journal keeps a digest of the input's JSON. If a later attempt has another input at this
 /// position, the stored result belongs to something else. That attempt has
-/// [diverged](StepErrorKind::Diverged), and runs no further step. So loop over a `Vec` or a
-/// `BTreeMap`, because a `HashMap` or a `HashSet` has another order in each attempt. For the same
-/// reason, an input must not contain a `HashSet`.
+/// [diverged](StepErrorKind::Diverged), and runs no further step. So loop over a `BTreeMap`, or a
+/// `Vec` with a fixed order. A `HashMap` or a `HashSet` has another order in each attempt, and so
+/// has a `Vec` that was collected from one. For the same reason, an input must not contain a
+/// `HashSet`.
+///
+/// A new field in the type of an input changes its digest, so it is a
+/// [change of the workflow](Workflow#changes).
 pub struct Steps {
     request: Arc<Request>,
     attempt: Arc<Attempt>,

@@ -342,8 +342,8 @@ impl<'a> CurrentStep<'a> {
         let message = format!(
             "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll \
              back a deployment that has changed the steps without a new `NAME`. Read what can \
-             change in `steps.value`. Loop over a `Vec` or a `BTreeMap`, because a `HashMap` or a \
-             `HashSet` changes its order"
+             change in `steps.value`. Loop over a `BTreeMap`, or a `Vec` with a fixed order, \
+             because a `HashMap` or a `HashSet` has another order in each attempt"
         );
         self.error(StepErrorKind::Diverged, &message)
     }

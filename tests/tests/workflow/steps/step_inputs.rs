@@ -100,7 +100,7 @@ pub(crate) async fn a_result_does_not_go_to_another_item(shop: Shop) {
         assert_eq!(first.pay(&order).await, "201");
         assert_eq!(shop.provider.effects(&order), "charge 5, ann 10, bob 900");
     }
-    assert_eq!(log.with("Loop over a `Vec` or a `BTreeMap`").len(), 3);
+    assert_eq!(log.with("Loop over a `BTreeMap`, or a `Vec`").len(), 3);
 }
 
 pub(crate) async fn a_read_does_not_continue_with_a_changed_row(shop: Shop) {
