@@ -29,6 +29,15 @@ pub(super) fn store_failed(
     );
 }
 
+pub(super) fn slow_release(request: &Request) {
+    log!(
+        info,
+        request,
+        "the key is not released yet, because the store is slow: a retry or the next attempt of a \
+         workflow may have to wait"
+    );
+}
+
 /// Reports an error if two requests with the same key may both have taken effect.
 pub(super) fn completed(request: &Request, outcome: &CompleteOutcome) {
     let message = match outcome {
