@@ -49,6 +49,11 @@ pub(super) fn is_read_only(error: &RedisError) -> bool {
     )
 }
 
+/// True if a cluster has rejected a script, because its slot is moving and no node has all its keys.
+pub(super) fn is_slot_moving(error: &RedisError) -> bool {
+    matches!(error.code(), Some("TRYAGAIN" | "ASK"))
+}
+
 /// Adds advice for the operator to the error of a command. `location` is the key or the server of
 /// the command.
 pub(super) fn explain(location: &str, error: RedisError) -> StoreError {

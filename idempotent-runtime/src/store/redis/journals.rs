@@ -25,7 +25,11 @@ use once_cell::sync::Lazy;
 use redis::{Cmd, FromRedisValue, RedisResult, cmd};
 
 use super::{
-    RedisStore, Stored, connection::Script, errors::explain, milliseconds, read, server::Server,
+    RedisStore, Stored,
+    connection::Script,
+    errors::{explain, is_slot_moving},
+    milliseconds, read,
+    server::Server,
     write,
 };
 use crate::{
@@ -318,20 +322,21 @@ impl RedisStore {
             &*self.key(&position.key),
             &*self.index(hash_tag(&position.key)),
         ];
-        let checked: store::Result<i8> = self
+        let checked: RedisResult<i8> = self
             .connection
             .run(&CHECK_MEMBER, &keys, &[member.as_bytes()], None)
-            .await
-            .map_err(|error| explain(keys[0], error));
+            .await;
         match checked {
             Ok(-1) => {
                 report_lost(&position.key);
                 Ok(None)
             }
             Ok(is_current) => Ok((is_current == 1).then_some(position)),
-            // The worker reports this entry when it reads it. An error would hide the whole list.
-            Err(error) if error.kind() == StoreErrorKind::Unreadable => Ok(Some(position)),
-            Err(error) => Err(error),
+            // The worker reports this entry when it uses it. An error would hide the whole list.
+            Err(error) if error.code() == Some("WRONGTYPE") || is_slot_moving(&error) => {
+                Ok(Some(position))
+            }
+            Err(error) => Err(explain(keys[0], error)),
         }
     }
 
@@ -353,13 +358,16 @@ impl RedisStore {
             }
             Ok(_) => {
                 let keys = [&*key, &*self.index(hash_tag(&id))];
-                let is_lost: bool = self
+                match self
                     .connection
                     .run(&UNLIST, &keys, &[member.as_bytes()], None)
                     .await
-                    .map_err(|error| explain(keys[0], error))?;
-                if is_lost {
-                    report_lost(&id);
+                {
+                    Ok(true) => report_lost(&id),
+                    Ok(false) => {}
+                    // The first list after the move repairs the index.
+                    Err(error) if is_slot_moving(&error) => {}
+                    Err(error) => return Err(explain(keys[0], error)),
                 }
             }
             Err(error) if error.kind() == StoreErrorKind::Unreadable => {

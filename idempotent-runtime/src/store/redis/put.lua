@@ -20,9 +20,12 @@ else
   local failure = redis.pcall('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]).err
   if failure then
     -- The handler of a record has run, so a full server must still accept a small one. It rejects a
-    -- script only at its first write, and never rejects `DEL`.
+    -- script only at its first write, and never rejects `PEXPIRE`. With `NX`, that changes nothing.
+    -- `DEL` would free the key if its slot is moving, because the node then rejects the `SET`.
     local is_small_record = string.sub(ARGV[1], 1, 5) == 'IDP1C' and #ARGV[1] <= 2048
-    if is_small_record and string.sub(failure, 1, 3) == 'OOM' then redis.call('DEL', KEYS[1]) end
+    if is_small_record and string.sub(failure, 1, 3) == 'OOM' then
+      redis.call('PEXPIRE', KEYS[1], ARGV[2], 'NX')
+    end
     redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
   end
 end

@@ -15,11 +15,19 @@ if head then
   new = table.concat({head, opened, written, stuck, string.sub(new, rest)}, ' ')
 end
 
+local old_members, members = index_members(stored or ''), index_members(new)
 -- A full server rejects a script only at its first write, and never rejects `ZREM`. So it accepts
--- no new journal, but an open journal can always be finished.
-for _, member in ipairs(index_members(stored or '')) do redis.call('ZREM', KEYS[2], member) end
-local members = index_members(new)
-for _, member in ipairs(members) do redis.call('ZADD', KEYS[2], 0, member) end
+-- no new journal, but an open journal can always be finished. This `ZREM` removes nothing.
+if #old_members > 0 then redis.call('ZREM', KEYS[2], '') end
+
+-- Redis keeps the earlier writes of a script that fails. While a slot moves, its old node rejects
+-- each command for a missing key, and an index without members is missing. So the new members are
+-- added first, and the old ones are removed last, by one command.
+local is_current = {}
+for _, member in ipairs(members) do
+  redis.call('ZADD', KEYS[2], 0, member)
+  is_current[member] = true
+end
 if new == '' then
   redis.call('DEL', KEYS[1])
 elseif #members > 0 then
@@ -27,4 +35,9 @@ elseif #members > 0 then
 else
   redis.call('SET', KEYS[1], new, 'PX', lifetime)
 end
+local outdated = {}
+for _, member in ipairs(old_members) do
+  if not is_current[member] then table.insert(outdated, member) end
+end
+if #outdated > 0 then redis.call('ZREM', KEYS[2], unpack(outdated)) end
 return {time, {false, 0}}

@@ -6,13 +6,18 @@ local opened, id = string.match(ARGV[1], '^%S+ (%d+) (%x+)')
 local stored_opened = string.match(redis.call('GET', KEYS[1]) or '', '^IDP1J %x+ (%d+)')
 if stored_opened == opened then return 0 end
 local position = opened .. ' ' .. id
-redis.call('ZREM', KEYS[2],
-  'in_doubt ' .. position, 'crashing ' .. position, 'parked ' .. position, 'paused ' .. position)
+local members =
+  {'in_doubt ' .. position, 'crashing ' .. position, 'parked ' .. position, 'paused ' .. position}
 local open = redis.call('ZRANGE', KEYS[2], '(open ' .. position, '(open ' .. position .. '!', 'BYLEX')[1]
-if not open then return 0 end
-local caller, stuck = string.match(open, '(%S+) (%d+)$')
-if not stored_opened then
-  redis.call('ZREM', KEYS[2], 'caller ' .. caller .. ' ' .. id, 'waiting ' .. id)
+if open then
+  local caller, stuck = string.match(open, '(%S+) (%d+)$')
+  table.insert(members, open)
+  table.insert(members, 'stuck ' .. stuck .. ' ' .. id)
+  if not stored_opened then
+    table.insert(members, 'caller ' .. caller .. ' ' .. id)
+    table.insert(members, 'waiting ' .. id)
+  end
 end
-redis.call('ZREM', KEYS[2], open, 'stuck ' .. stuck .. ' ' .. id)
-return 1
+-- This must be the last command for the index, because it may empty it: see `swap.lua`.
+redis.call('ZREM', KEYS[2], unpack(members))
+return open and 1 or 0
