@@ -23,6 +23,8 @@ mod clock;
 mod cancel;
 mod outage;
 #[cfg(feature = "servers")]
+mod stall;
+#[cfg(feature = "servers")]
 mod connections;
 #[cfg(feature = "servers")]
 mod serializable;

@@ -16,7 +16,7 @@ use idempotent_tests::{
     store::{Commands as _, claim, key},
     wait::eventually,
 };
-use sqlx::{AssertSqlSafe, sqlite::SqlitePoolOptions};
+use sqlx::sqlite::SqlitePoolOptions;
 use tokio::{
     runtime::Builder,
     task::spawn_blocking,
@@ -54,19 +54,9 @@ async fn a_claim_that_commits_too_late_blocks_its_key_for_one_lease_at_most() {
     let settings = Settings::default().lease(SECOND * 9).wait(Duration::ZERO);
     let replica = service.replica_with(settings);
     let admin = server.pool(1);
-    let wait_for = async |replica: &str| {
-        let wait = format!("ALTER SYSTEM SET synchronous_standby_names = '{replica}'");
-        for command in [&wait, "SELECT pg_reload_conf()"] {
-            sqlx::raw_sql(AssertSqlSafe(command))
-                .execute(&admin)
-                .await
-                .unwrap();
-        }
-        sleep(SECOND / 2).await;
-    };
-    wait_for("nobody").await;
+    stores::set_standby(&admin, "nobody").await;
     assert_eq!(replica.send("/closed", "x").await.status, 409);
-    wait_for("").await;
+    stores::set_standby(&admin, "").await;
     sleep(SECOND * 9).await;
     replica.send("/closed", "x").await.assert_fresh(201);
 }

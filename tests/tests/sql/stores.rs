@@ -11,7 +11,7 @@ use idempotent_tests::{
     store::{Commands as _, claim},
     wait::eventually,
 };
-use sqlx::PgPool;
+use sqlx::{AssertSqlSafe, PgPool};
 use tokio::time::{Instant, sleep};
 
 /// Waits until the connections of batches are back in their pool, which tests them before their next
@@ -53,4 +53,16 @@ pub(crate) async fn claim_in_burst(store: &impl Store, key: StorageKey, token: T
         false
     })
     .await;
+}
+
+/// Lets each commit wait for the standby with this name. An empty name ends the wait.
+pub(crate) async fn set_standby(admin: &PgPool, name: &str) {
+    let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{name}'");
+    for command in [&set, "SELECT pg_reload_conf()"] {
+        sqlx::raw_sql(AssertSqlSafe(command))
+            .execute(admin)
+            .await
+            .unwrap();
+    }
+    sleep(Duration::from_millis(500)).await;
 }

@@ -18,12 +18,17 @@ use super::{
 pub(super) type Acquired<DB> = (PoolConnection<DB>, Option<OwnedSemaphorePermit>);
 
 /// A connection for a command that may be cancelled. Call [`finish`](Self::finish) after the reply.
-pub(crate) struct ConnectionGuard<DB: Database>(ScopeGuard<Acquired<DB>, fn(Acquired<DB>)>);
+pub(crate) struct ConnectionGuard<DB: Database>(ScopeGuard<Acquired<DB>, OnCancel<DB>>);
+
+type OnCancel<DB> = Box<dyn FnOnce(Acquired<DB>) + Send>;
 
 impl<DB: Database> ConnectionGuard<DB> {
     /// Calls `on_cancel` if it is dropped while a command may still wait for its reply.
-    pub(super) fn new(acquired: Acquired<DB>, on_cancel: fn(Acquired<DB>)) -> Self {
-        Self(guard(acquired, on_cancel))
+    pub(super) fn new(
+        acquired: Acquired<DB>,
+        on_cancel: impl FnOnce(Acquired<DB>) + Send + 'static,
+    ) -> Self {
+        Self(guard(acquired, Box::new(on_cancel)))
     }
 
     /// Gives the connection back, and returns the `reply` to its last command.

@@ -391,6 +391,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
         let put = put.unwrap_or(Put::Locked);
         turn.share(&put);
+        if let Put::Written { .. } = put {
+            self.pool.after_write();
+        }
         if let Put::Rejected {
             stored: Entry::Claim(other),
         } = &put
@@ -623,12 +626,11 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         lifetime: Duration,
     ) -> store::Result<Swap> {
         let turn = self.queues.keys.turn(key).await;
-        if let Some(new) = &new
-            && let Some(swap) = self.swap_in_batch(&turn, expected, new, lifetime).await?
-        {
-            return Ok(swap);
-        }
-        let swap = retry_while_none(|| async {
+        let mut swap = match &new {
+            Some(new) => self.swap_in_batch(&turn, expected, new, lifetime).await?,
+            None => None,
+        };
+        let swap_alone = || async {
             let (mut connection, _permit) = self.writer().await?;
             let swap = self
                 .compare_and_set(&mut connection, key, expected, new.as_ref(), lifetime)
@@ -637,9 +639,14 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
                 Err(error) if SqlErrorKind::of_source(&error) == SqlErrorKind::Conflict => Ok(None),
                 swap => swap,
             }
-        });
-        swap.await?
-            .ok_or_else(|| StoreError::busy("an open transaction has locked the entry"))
+        };
+        if swap.is_none() {
+            swap = retry_while_none(swap_alone).await?;
+        }
+        if let Some(Swap::Written { .. }) = swap {
+            self.pool.after_write();
+        }
+        swap.ok_or_else(|| StoreError::busy("an open transaction has locked the entry"))
     }
 
     async fn list(

@@ -3,6 +3,7 @@
 mod routing;
 mod own_pool;
 mod probe;
+mod silent_connections;
 mod supervision;
 mod inspection;
 

@@ -1,6 +1,6 @@
 //! Finds out whether the server is down. Only then may requests fail open.
 
-use std::{io, pin::pin};
+use std::{io, pin::pin, sync::Arc};
 
 use sqlx::{Connection as _, PgPool, postgres::PgConnectOptions};
 use tokio::{
@@ -10,19 +10,19 @@ use tokio::{
     time::sleep,
 };
 
-use super::supervision::{IDLE_POLL_INTERVAL, PROBE_AFTER, log_in, return_if_alive, tcp_address};
-use crate::store::{
-    probe::mark_reachable,
-    sql::{connection_guard::ConnectionGuard, timeout::within},
+use super::{
+    silent_connections::SilentConnections,
+    supervision::{IDLE_POLL_INTERVAL, PROBE_AFTER, log_in, tcp_address},
 };
+use crate::store::{probe::mark_reachable, sql::timeout::within};
 
 /// Logs in to PostgreSQL. A login has several round trips, and can hang although the server
 /// works. So if it takes long, other replies of the server count too.
-pub(super) async fn probe(pool: &PgPool) -> sqlx::Result<()> {
+pub(super) async fn probe(pool: &PgPool, silent: &Arc<SilentConnections>) -> sqlx::Result<()> {
     let options = pool.connect_options();
     let other_replies = async {
         sleep(PROBE_AFTER).await;
-        let mut pinged = pin!(ping_any_connection(pool));
+        let mut pinged = pin!(ping_any_connection(pool, silent));
         select! {
             () = &mut pinged => return,
             Ok(_) = offers_tls(&options) => mark_reachable(),
@@ -37,9 +37,9 @@ pub(super) async fn probe(pool: &PgPool) -> sqlx::Result<()> {
 }
 
 /// Returns when a connection of the pool has replied.
-async fn ping_any_connection(pool: &PgPool) {
+async fn ping_any_connection(pool: &PgPool, silent: &Arc<SilentConnections>) {
     let replies = async |connection| {
-        let mut connection = ConnectionGuard::new((connection, None), return_if_alive);
+        let mut connection = silent.guard((connection, None));
         let reply = within(PROBE_AFTER, connection.ping()).await;
         connection.finish(reply).is_ok()
     };

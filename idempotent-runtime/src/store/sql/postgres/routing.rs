@@ -9,6 +9,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use scopeguard::{ScopeGuard, guard};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
 use tokio::{
     select,
@@ -20,7 +21,8 @@ use super::{
     inspection,
     own_pool::OwnPool,
     probe::probe,
-    supervision::{identify_tls_error, is_full, return_if_alive, supervise},
+    silent_connections::SilentConnections,
+    supervision::{identify_tls_error, is_full, supervise},
 };
 use crate::{
     clock::{self, Instant},
@@ -61,6 +63,9 @@ pub(crate) struct PostgresPool {
     limits: OwnConnections,
     /// Leaves the other connections of `own` to the batches.
     spare_permits: Arc<Semaphore>,
+    /// The silent connection of a batch keeps its permit, so that batches take no spare connection.
+    batch_permits: Arc<Semaphore>,
+    silent: Arc<SilentConnections>,
     /// The last time when a command or a transaction got a connection.
     last_acquired: Mutex<Option<Instant>>,
     /// How long writes have waited for batches since plans were last discarded.
@@ -83,6 +88,8 @@ impl SqlPool<Postgres> for PostgresPool {
             application,
             limits,
             spare_permits: Arc::new(Semaphore::new(limits.spare as usize)),
+            batch_permits: Arc::new(Semaphore::new(limits.for_batches as usize)),
+            silent: Arc::default(),
             last_acquired: Mutex::default(),
             waited: Mutex::default(),
             checks_clients: OnceLock::new(),
@@ -95,7 +102,7 @@ impl SqlPool<Postgres> for PostgresPool {
 
     async fn reader(&self, limit: Duration) -> sqlx::Result<Guard> {
         let acquired = self.queue(limit, self.acquire()).await?;
-        Ok(Guard::new(acquired, return_if_alive))
+        Ok(self.silent.guard(acquired))
     }
 
     async fn writer(&self, limit: Duration) -> sqlx::Result<(Guard, WritePermit)> {
@@ -112,10 +119,15 @@ impl SqlPool<Postgres> for PostgresPool {
     }
 
     async fn batch_writer(&self) -> sqlx::Result<(Guard, WritePermit)> {
+        let permit = Arc::clone(&self.batch_permits).acquire_owned().await.ok();
         let connection = self
             .queue(COMMAND_QUEUE_TIMEOUT, self.own.acquire())
             .await?;
-        Ok((Guard::new((connection, None), return_if_alive), None))
+        Ok((self.silent.guard((connection, permit)), None))
+    }
+
+    fn after_write(&self) {
+        self.silent.close_all();
     }
 
     async fn after_batch(
@@ -190,7 +202,13 @@ impl SqlPool<Postgres> for PostgresPool {
     }
 
     async fn probe(&self) -> sqlx::Result<()> {
-        probe(&self.application).await
+        // The caller drops a probe that takes too long.
+        let unanswered = guard((), |()| self.silent.close_all());
+        let reply = probe(&self.application, &self.silent).await;
+        if let Ok(()) | Err(sqlx::Error::Database(_)) = reply {
+            ScopeGuard::into_inner(unanswered);
+        }
+        reply
     }
 }
 

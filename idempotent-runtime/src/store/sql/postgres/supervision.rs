@@ -3,14 +3,10 @@
 use std::{io, time::Duration};
 
 use futures_util::FutureExt as _;
-use scopeguard::{ScopeGuard, guard};
-use sqlx::{Connection as _, PgConnection, PgPool, Postgres, postgres::PgConnectOptions};
-use tokio::{runtime::Handle, select, time::timeout};
+use sqlx::{Connection as _, PgConnection, PgPool, postgres::PgConnectOptions};
+use tokio::{select, time::timeout};
 
-use crate::store::sql::{
-    connection_guard::Acquired,
-    timeout::{TIMEOUT, within},
-};
+use crate::store::sql::timeout::{TIMEOUT, within};
 
 /// If the pool needs longer than this to open or test a connection, a second connection shows
 /// whether the server is down.
@@ -19,8 +15,6 @@ pub(super) const PROBE_AFTER: Duration = Duration::from_millis(250);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a task that cannot log in looks for an idle connection in the pool.
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a connection waits for the reply to a cancelled command. Then it is closed.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs `acquire`, which takes a connection from `pool`. Replaces dead
 /// connections, and fails early if the server is down. `sqlx` would wait until its
@@ -71,20 +65,6 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
         }
         // The server accepts new connections, but the one from the pool does not answer. So it
         // is dead. Dropping `acquired` closes it.
-    }
-}
-
-/// The pool takes a connection back after all commands are answered. A dead connection never
-/// answers, and would keep its place in the pool until the network reports an error. Remove this
-/// function when `sqlx` has a timeout of its own: <https://github.com/transact-rs/sqlx/issues/4349>
-pub(super) fn return_if_alive(acquired: Acquired<Postgres>) {
-    let mut acquired = guard(acquired, |(dead, _permit)| drop(dead.detach()));
-    if let Ok(runtime) = Handle::try_current() {
-        drop(runtime.spawn(async move {
-            if within(RETURN_TIMEOUT, acquired.0.ping()).await.is_ok() {
-                drop(ScopeGuard::into_inner(acquired));
-            }
-        }));
     }
 }
 

@@ -1,0 +1,87 @@
+//! PostgreSQL accepts logins, but its commits wait for a standby. A session then stays even if the
+//! store has closed its connection.
+
+use std::{ops::Range, time::Duration};
+
+use futures_util::future::join_all;
+use idempotent_runtime::{
+    PostgresStore,
+    store::{Store as _, Token},
+};
+use idempotent_tests::{
+    postgres::{PostgresServer, proxied},
+    store::{Commands as _, claim, key},
+    wait::eventually,
+};
+use tokio::time::{Instant, timeout};
+
+use super::stores::{self, set_standby};
+
+/// In each round, sends more claims than the store has connections, and gives them up after half a
+/// second.
+async fn give_up_claims(store: &PostgresStore, rounds: Range<u64>) {
+    for round in rounds {
+        let give_up = async |n| {
+            let key = key(round * 100 + n);
+            let claim = store.claim(&key, claim(Token::unique()));
+            drop(timeout(Duration::from_millis(500), claim).await);
+        };
+        join_all((0..40).map(give_up)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_stall_adds_few_sessions_and_no_commit_is_cancelled() {
+    let server = PostgresServer::start();
+    let admin = server.pool(1);
+    let count = async |query| {
+        sqlx::query_scalar::<_, i64>(query)
+            .fetch_one(&admin)
+            .await
+            .unwrap()
+    };
+    let store = PostgresStore::connect(&server.url(), "tests")
+        .await
+        .unwrap();
+    set_standby(&admin, "nobody").await;
+    let began = Instant::now();
+    give_up_claims(&store, 0..8).await;
+    store.probe().await.unwrap();
+    give_up_claims(&store, 8..20).await;
+
+    let sessions =
+        count("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'").await;
+    let replaced = 4 + began.elapsed().as_secs() / 4;
+    assert!(
+        (10..=21 + replaced).contains(&sessions.unsigned_abs()),
+        "{sessions}"
+    );
+    assert_eq!(count("SELECT count(*) FROM idempotency_records").await, 0);
+
+    set_standby(&admin, "").await;
+    store.renew(&key(99), claim(Token::unique())).await.unwrap();
+}
+
+/// One by one, the connections would be replaced only after two minutes.
+#[tokio::test]
+async fn after_a_failover_the_first_write_or_a_failed_probe_frees_the_whole_pool() {
+    for is_probed in [false, true] {
+        let (old, new) = (PostgresServer::start(), PostgresServer::start());
+        stores::migrated(new.pool(1)).await;
+        let (proxy, pool) = proxied(&old.url(), 35);
+        let store = stores::postgres(pool.clone()).await;
+        set_standby(&old.pool(1), "nobody").await;
+        give_up_claims(&store, 0..6).await;
+        proxy.redirect(([127, 0, 0, 1], new.port()).into());
+        if is_probed {
+            proxy.stall();
+            timeout(Duration::from_secs(1), store.probe())
+                .await
+                .unwrap_err();
+        } else {
+            let writes = async || store.claim(&key(99), claim(Token::unique())).await.is_ok();
+            eventually("a write succeeds", writes).await;
+        }
+        eventually("the pool is free", async || pool.size() <= 4).await;
+    }
+}
