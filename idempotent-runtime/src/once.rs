@@ -127,8 +127,9 @@ fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&Bytes>) -> Result
     let Some(json) = json else {
         tracing::error!(
             %key,
-            "the result of `once` was not stored: return a value that can be written as JSON \
-             within `max_response_bytes`"
+            "the result of `once` was not stored: check whether the store was full or slow when \
+             the work ended. Otherwise return a value that can be written as JSON within \
+             `max_response_bytes`"
         );
         return Err(OnceError::ResultUnavailable);
     };
@@ -158,8 +159,9 @@ pub enum OnceError<E> {
     /// handlers are running. An earlier call may have run it. Try again later.
     #[error("this call did not run the work: the store cannot be used, or too many handlers run")]
     StoreUnavailable,
-    /// The work has succeeded, but its result is too large, or cannot be written as JSON and read
-    /// back. The work does not run again before the end of its retention.
+    /// The work has succeeded, but its result is too large, has found no room in the store, or
+    /// cannot be written as JSON and read back. The work does not run again before the end of its
+    /// retention.
     #[error("the work has succeeded, but its result is not available")]
     ResultUnavailable,
 }

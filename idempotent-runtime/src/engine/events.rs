@@ -93,6 +93,17 @@ pub(super) fn retry_queue_full(request: &Request) {
     );
 }
 
+pub(super) fn stored_without_response(request: &Request, error: &StoreError) {
+    request.policy.metrics.unreplayable("full");
+    log!(
+        warn,
+        request,
+        error = %format_args!("{error:#}"),
+        "the idempotency store is full, so a success was stored without its response, and a retry \
+         gets an error instead of a replay: give the store more room"
+    );
+}
+
 pub(super) fn record_expired(request: &Request) {
     log!(
         error,

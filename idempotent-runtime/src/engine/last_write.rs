@@ -53,7 +53,7 @@ impl LastWrite {
             {
                 let smaller = Arc::new(record.without_response());
                 let outcome = holder.complete(request, &smaller, lifetime).await?;
-                request.policy.metrics.unreplayable("full");
+                events::stored_without_response(request, &error);
                 outcome
             }
             outcome => outcome?,

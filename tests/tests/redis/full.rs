@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, idempotent,
+    once::OnceError,
     store::{
         StoreErrorKind, Token,
         unstable::claim_rules::{ClaimOutcome, RenewOutcome},
@@ -12,8 +13,9 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{Runs, keyed, send},
+    log::Log,
     redis::RedisServer,
-    store::{claim, key, record},
+    store::{HOUR, claim, key, record},
 };
 
 use super::client::{Client, keys, store};
@@ -81,6 +83,7 @@ async fn a_server_that_fills_up_during_a_request_keeps_its_record_or_at_least_it
         ("100", 200, ""),
         ("5000", 409, "urn:idempotency:response-unavailable"),
     ] {
+        let (log, _guard) = Log::begin();
         let (server, runs) = (Arc::new(RedisServer::start()), Runs::default());
         let send_to_new_replica = async || {
             let runtime = IdempotencyRuntime::builder(Caller::shared());
@@ -101,5 +104,27 @@ async fn a_server_that_fills_up_during_a_request_keeps_its_record_or_at_least_it
             (status, problem)
         );
         assert_eq!(runs.count(), 1);
+        let warnings = log.with("the idempotency store is full");
+        assert_eq!(warnings.len(), usize::from(status == 409));
     }
+}
+
+#[tokio::test]
+async fn once_names_a_full_store_as_a_cause_of_its_missing_result() {
+    let (log, _guard) = Log::begin();
+    let server = Arc::new(RedisServer::start());
+    let runtime = IdempotencyRuntime::builder(Caller::shared());
+    let runtime = runtime.store(store(&server).await).build().unwrap();
+    let report = || {
+        let server = Arc::clone(&server);
+        runtime.once("report", HOUR, move || async move {
+            server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+            Ok::<_, ()>("x".repeat(3000))
+        })
+    };
+    report().await.unwrap();
+    runtime.drain(HOUR).await.unwrap();
+    assert!(matches!(report().await, Err(OnceError::ResultUnavailable)));
+    assert!(log.with("the result of `once`")[0].contains("the store was full"));
+    assert!(log.with("the idempotency store is full")[0].contains("maxmemory"));
 }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use axum::extract::Request;
+use futures_util::FutureExt as _;
 use idempotent_tests::http::{send, until};
+use tokio::task::unconstrained;
 
 use crate::{
     on_both,
@@ -67,4 +69,23 @@ async fn no_transaction_stays_open_whenever_a_client_leaves(service: OrderServic
             .await;
         reply.assert_fresh(201);
     }
+}
+
+/// Such tasks would pile up behind the releases of a slow store.
+#[tokio::test]
+async fn clients_that_leave_before_their_transaction_leave_no_task() {
+    let service = OrderService::sqlite().await;
+    service
+        .order("first", "tea", "succeed")
+        .await
+        .assert_fresh(201);
+    for number in 0..20 {
+        let request = send(
+            &service.app,
+            order(&number.to_string(), "tea", "succeed", 0),
+        );
+        assert!(unconstrained(request).now_or_never().is_none());
+    }
+    let drained = service.runtime.drain(Duration::from_mins(1)).now_or_never();
+    assert!(drained.is_some(), "releases are pending");
 }
