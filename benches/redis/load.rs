@@ -56,7 +56,7 @@ pub(crate) async fn report(redis: &str) {
     stats::print_ratio("load/first_vs_commands", first, commands);
 }
 
-/// The commands of a first request: one that claims the key, and the script that stores the record.
+/// The commands of a first request: two that claim the key, and the script that stores the record.
 struct ByHand {
     connection: MultiplexedConnection,
     script: String,
@@ -98,15 +98,17 @@ impl ByHand {
             let key = format!("bench:{{{}}}:{number:064x}", number % 64);
             let claim = format!("IDP1P {:0101}", 1);
             let record = format!("IDP1C {:0101}{}", 1, "x".repeat(280));
-            let mut set = redis::cmd("SET");
-            set.arg(&key)
+            let mut pair = redis::pipe();
+            pair.cmd("SET")
+                .arg(&key)
                 .arg(&claim)
                 .arg("NX")
-                .arg("GET")
                 .arg("PX")
                 .arg(30_000);
-            let stored: Option<Vec<u8>> = set.query_async(&mut connection).await.expect("a claim");
-            assert_eq!(stored, None);
+            pair.getrange(&key, 0, 17 << 10);
+            let (is_claimed, _): (bool, Vec<u8>) =
+                pair.query_async(&mut connection).await.expect("a claim");
+            assert!(is_claimed);
             let mut put = redis::cmd("EVALSHA");
             put.arg(&self.script)
                 .arg(1)

@@ -146,7 +146,7 @@ pub struct StoreError {
     source: Option<Box<dyn StdError + Send + Sync>>,
     /// True if the message already has the reason that the source gives.
     explains_source: bool,
-    /// True if the command was not sent, because the store is known to be down.
+    /// True if the command was not sent, for example because the store is known to be down.
     never_sent: bool,
     /// True if only a part of the store is down, and entries can still be read.
     is_readable: bool,

@@ -60,6 +60,8 @@ enum Network {
     Stalled,
     /// The same, but only for the connections after this number.
     StalledAfter(usize),
+    /// Requests pass, and replies wait.
+    HoldingReplies,
     /// Logins to PostgreSQL pass, and statements wait.
     Queueing,
     Cut,
@@ -190,6 +192,11 @@ impl Proxy {
     /// Then the delayed bytes arrive.
     pub fn stall(&self) {
         self.change(|rules| rules.network = Network::Stalled);
+    }
+
+    /// Like [`stall`](Self::stall), but requests still reach the server.
+    pub fn hold_replies(&self) {
+        self.change(|rules| rules.network = Network::HoldingReplies);
     }
 
     /// Like [`stall`](Self::stall), but the present connections still work.
@@ -395,12 +402,7 @@ impl Connection {
             let request = &buffer[..read];
             // In the protocol of PostgreSQL, only messages after the login begin with a capital.
             if network == Network::Queueing && request[0].is_ascii_uppercase() {
-                let mut rules = self.rules.subscribe();
-                drop(
-                    rules
-                        .wait_for(|rules| rules.network != Network::Queueing)
-                        .await,
-                );
+                self.wait_while(Network::Queueing).await;
             }
             if let Some(then) = self.loses_reply_to(request) {
                 dialogue.send_modify(|dialogue| dialogue.lost = Some(then));
@@ -434,6 +436,7 @@ impl Connection {
         let mut buffer = vec![0; 64 << 10];
         loop {
             let read = server.read(&mut buffer).await.unwrap_or(0);
+            self.wait_while(Network::HoldingReplies).await;
             self.until_working().await;
             let lost = dialogue.borrow().lost;
             if read == 0 && lost != Some(Then::Hang) {
@@ -449,6 +452,11 @@ impl Connection {
                 return;
             }
         }
+    }
+
+    async fn wait_while(&self, network: Network) {
+        let mut rules = self.rules.subscribe();
+        drop(rules.wait_for(|rules| rules.network != network).await);
     }
 
     /// Returns when this connection may carry bytes.

@@ -17,7 +17,7 @@ use tokio::{
     select,
     sync::{Notify, Semaphore},
     task::JoinHandle,
-    time::{sleep_until, timeout_at},
+    time::{sleep_until, timeout, timeout_at},
 };
 
 use super::{Engine, Request, events};
@@ -33,7 +33,7 @@ const CLAIM_DELAY: Duration = Duration::from_millis(250);
 /// shortest lease is first renewed after 333 ms.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(100);
 /// This many renewals are sent at the same time, so that a store is not overloaded after an outage.
-/// A lease in its last third is renewed without a permit.
+/// A lease that may be in its last third is renewed without a permit.
 const MAX_CONCURRENT_RENEWALS: usize = 32;
 
 /// Starts the renewals of running requests when they are due.
@@ -166,11 +166,6 @@ impl RunningClaim {
         self.has_ended.load(Ordering::Relaxed)
     }
 
-    /// The end of the lease, unless the request has none or it has passed.
-    fn running_lease_end(&self) -> Option<Instant> {
-        self.lease_end.lock().filter(|end| *end > clock::now())
-    }
-
     fn lose(&self, reason: &str) {
         if !self.has_ended() && !self.is_lost.swap(true, Ordering::Relaxed) {
             events::claim_lost(&self.request, reason);
@@ -212,10 +207,13 @@ async fn renew(renewal: Arc<RunningClaim>) {
     while let Some(store) = request.leasing_store() {
         let permit = async {
             sleep_until(due).await;
-            store.until_closed().await;
+            store.until_reachable().await;
             let permit = request.engine.renewal_queue.permits.acquire();
-            match renewal.running_lease_end() {
-                Some(end) => timeout_at(end - lease / 3, permit).await.ok(),
+            let lease_end = *renewal.lease_end.lock();
+            match lease_end {
+                Some(end) if end > clock::now() => timeout_at(end - lease / 3, permit).await.ok(),
+                // A renewal without a reply may have extended the lease.
+                Some(_) => timeout(lease / 3, permit).await.ok(),
                 None => Some(permit.await),
             }
         };
@@ -267,13 +265,9 @@ async fn renew(renewal: Arc<RunningClaim>) {
                         renewal is sent again soon";
                     events::store_failed(request, "renew", &error, consequence);
                 }
-                // While the lease is valid, several attempts must fit into it.
-                let has_expired = renewal
-                    .lease_end
-                    .lock()
-                    .is_some_and(|end| end <= clock::now());
-                let max_backoff = if has_expired { lease } else { lease / 5 };
-                due = sent + clock::backoff_without_jitter(lease / 10, max_backoff, failures);
+                // Several attempts must fit into a lease. That stays true after its expiry, because
+                // the store may have executed the renewals that it has not confirmed.
+                due = sent + clock::backoff_without_jitter(lease / 10, lease / 5, failures);
             }
         }
     }

@@ -12,11 +12,14 @@ use std::{
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use tokio::{sync::Notify, time::sleep_until};
+use tokio::{
+    sync::Notify,
+    time::{sleep_until, timeout},
+};
 
 use super::{
     AgeRange, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
-    Journals, ListPosition, Put, Store, Swap, journals_of, namespace_of,
+    Journals, ListPosition, Put, Store, Swap, command_timeout, journals_of, namespace_of,
 };
 use crate::{
     clock::{self, Instant},
@@ -89,10 +92,20 @@ enum Circuit {
     },
 }
 
+impl Circuit {
+    /// False while the store is only busy, or is being probed.
+    fn is_down(self) -> bool {
+        matches!(self, Self::Open { error, .. } if error == StoreErrorKind::Unavailable)
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CommandKind {
+pub(crate) enum CommandKind {
     /// The command holds the key if it reaches the store late.
     Claim,
+    /// Like `Claim`, but the command is sent unless the store is down. Under a flood, the circuit
+    /// closes only for moments, and a lease would expire while its renewal waits for them.
+    Renewal,
     Other,
 }
 
@@ -138,6 +151,11 @@ impl CircuitBreaker {
             .await;
     }
 
+    /// Waits while the store is down, but not while it is only busy.
+    pub(crate) async fn until_reachable(&self) {
+        self.wait_for(|circuit| !circuit.is_down()).await;
+    }
+
     async fn wait_for(&self, is_wanted: fn(Circuit) -> bool) -> Circuit {
         loop {
             // Listens before the circuit is read, so that no change is missed.
@@ -167,15 +185,18 @@ impl CircuitBreaker {
         }
     }
 
-    /// Sends a command that only one kind of store has. It must be safe to repeat, and must not
-    /// create a claim.
+    /// Sends a command that only one kind of store has. It must be safe to repeat.
     #[cfg(feature = "postgres")]
-    pub(crate) async fn call<T, F>(&self, command: impl Fn() -> F) -> store::Result<T>
+    pub(crate) async fn call<T, F>(
+        &self,
+        kind: CommandKind,
+        command: impl Fn() -> F,
+    ) -> store::Result<T>
     where
         F: Future<Output = store::Result<T>>,
     {
         let command = || Box::pin(command());
-        self.send(self.timeout, CommandKind::Other, command).await
+        self.send(self.timeout, kind, command).await
     }
 
     async fn send<T, F>(
@@ -187,12 +208,15 @@ impl CircuitBreaker {
     where
         F: Future<Output = Result<T, StoreError>> + Unpin,
     {
-        self.check().await.map_err(StoreError::never_sent)?;
+        if kind != CommandKind::Renewal || self.circuit.lock().is_down() {
+            self.check().await.map_err(StoreError::never_sent)?;
+        }
         let mut is_retry = false;
         let mut is_probed = false;
         loop {
             let answers = self.answers.load(Ordering::Relaxed);
-            let answer = clock::suspend_aware_timeout(limit, command()).await;
+            let is_down = || self.down_since().is_some();
+            let answer = command_timeout::with_timeout(limit, command(), is_down).await;
             let failure = match answer {
                 Some(_) => CommandFailure::Error,
                 None => CommandFailure::Timeout,
@@ -205,7 +229,7 @@ impl CircuitBreaker {
                 }
                 None => StoreError::no_answer(format!("the store timed out after {limit:?}")),
             };
-            if kind == CommandKind::Claim {
+            if kind != CommandKind::Other {
                 self.unanswered_claims.fetch_add(1, Ordering::Relaxed);
             }
             limit = limit.max(RETRY_TIMEOUT);
@@ -226,9 +250,14 @@ impl CircuitBreaker {
             }
             is_retry = true;
             is_probed = true;
-            if let Err(down) = self.check().await {
-                return Err(down.with_source(error));
-            }
+            let probed = match kind {
+                // The next renewal must not wait for a slow probe.
+                CommandKind::Renewal => timeout(limit, self.check())
+                    .await
+                    .unwrap_or_else(|_| Err(StoreError::busy("the store is still being probed"))),
+                _ => self.check().await,
+            };
+            probed.map_err(|down| down.with_source(error))?;
         }
     }
 
@@ -406,13 +435,13 @@ impl Store for CircuitBreaker {
         tracing::trace!(%key, "{operation}: answered by the store");
         match kind {
             CommandKind::Claim => self.reject_while_down(key, &entry, put).await,
-            CommandKind::Other => put,
+            _ => put,
         }
     }
 
     async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> store::Result<Put> {
         let renew = || self.store.put_renewal(key, claim);
-        let put = self.send(self.timeout, CommandKind::Claim, renew).await;
+        let put = self.send(self.timeout, CommandKind::Renewal, renew).await;
         self.reject_while_down(key, &Entry::Claim(claim), put).await
     }
 
@@ -446,8 +475,11 @@ impl Journals for CircuitBreaker {
         lifetime: Duration,
     ) -> store::Result<Swap> {
         let transfer_time = new.as_ref().map_or(Duration::ZERO, Entry::transfer_time);
-        // A takeover that arrives late holds the key, like a late claim.
-        let kind = match new {
+        let kind = match &new {
+            Some(journal @ Entry::Journal(_)) if journal.version() == expected => {
+                CommandKind::Renewal
+            }
+            // A takeover that arrives late holds the key, like a late claim.
             Some(Entry::Journal(_)) => CommandKind::Claim,
             _ => CommandKind::Other,
         };

@@ -167,11 +167,14 @@ pub(crate) mod scan;
 pub(crate) mod claim_rules;
 pub(crate) mod journal_entry;
 pub(crate) mod probe;
+mod command_timeout;
 
 use std::{any::Any, future::pending, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
+#[cfg(feature = "postgres")]
+pub(crate) use self::circuit_breaker::CommandKind;
 #[cfg(feature = "encryption")]
 pub use self::encryption::{Encryption, EncryptionKey};
 #[cfg(not(feature = "encryption"))]

@@ -25,7 +25,8 @@ use crate::{
     record::Record,
     settings::MAX_RETENTION,
     store::{
-        self, CircuitBreaker, Entry, EntryVersion, Journals as _, Swap, TransactionStore,
+        self, CircuitBreaker, CommandKind, Entry, EntryVersion, Journals as _, Swap,
+        TransactionStore,
         claim_rules::{CompleteOutcome, RenewOutcome},
         sql::RecordStatement,
     },
@@ -77,7 +78,7 @@ impl OwnTransaction {
         lifetime: Duration,
     ) -> store::Result<CompleteOutcome> {
         let read = || self.store.read_in_batch(&request.key);
-        let stored = match self.breaker.call(read).await? {
+        let stored = match self.breaker.call(CommandKind::Other, read).await? {
             Some(entry) if entry.version() != own_claim(request) => Some(entry),
             // If the batch has left the entry out, the compare-and-set finds it.
             _ => self.end_own_claim(request, returned, lifetime).await?,
@@ -135,7 +136,7 @@ impl OwnTransaction {
 
     async fn extend_claim(&self, request: &Request) -> store::Result<RenewOutcome> {
         let extend = || self.store.extend_claim(&request.key, request.token);
-        self.breaker.call(extend).await
+        self.breaker.call(CommandKind::Renewal, extend).await
     }
 }
 

@@ -260,7 +260,7 @@ async fn failing_renewals_and_their_probes_back_off() {
     one.send("/", "x").await.assert_fresh(201);
     let [renewals, probes] = [Operation::Renew, Operation::Probe].map(|sent| one.link.seen(sent));
     assert!(
-        renewals <= 12 && probes <= 3,
+        renewals <= 23 && probes <= 4,
         "{renewals} renewals, {probes} probes"
     );
 }

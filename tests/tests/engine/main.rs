@@ -9,6 +9,7 @@
 mod single_flight;
 mod waiting;
 mod lease_renewal;
+mod unanswered_renewals;
 mod circuit_breaker;
 mod failed_lookups;
 mod unanswered_claims;

@@ -241,7 +241,7 @@ async fn a_server_that_answers_the_handshake_is_not_down() {
                     thread::sleep(Duration::from_millis(info_millis));
                     None
                 }
-                "SET" => Some("_\r\n".to_owned()),
+                "GETRANGE" => Some(bulk("")),
                 _ => None,
             }
         });

@@ -90,3 +90,16 @@ pub(crate) fn keys(server: &RedisServer) -> Vec<(String, i64)> {
     .filter(|(_, left)| *left != -2)
     .collect()
 }
+
+/// A number from `INFO stats`.
+pub(crate) fn statistic(server: &RedisServer, name: &str) -> usize {
+    let stats = server.cli(&["INFO", "stats"]);
+    let value = stats
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value
+        .expect("a known name")
+        .trim()
+        .parse()
+        .expect("a number")
+}

@@ -4,16 +4,13 @@ use std::{net::TcpListener, time::Duration};
 
 use idempotent_runtime::{
     ErrorKind, RedisStore,
-    store::{
-        StorageKey, StoreErrorKind, Token,
-        unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
-    },
+    store::{StorageKey, StoreErrorKind, Token},
     testing,
 };
 use idempotent_tests::{
-    redis::{RedisCluster, RedisServer},
+    redis::RedisCluster,
     service::Service,
-    store::{claim, key, record},
+    store::{claim, key},
     wait::eventually,
 };
 use tokio::time::timeout;
@@ -29,12 +26,12 @@ const SURVIVES_A_NODE: [&str; 2] = [
     RedisCluster::SHORT_NODE_TIMEOUT,
 ];
 
-async fn store(cluster: &RedisCluster) -> RedisStore {
+pub(crate) async fn store(cluster: &RedisCluster) -> RedisStore {
     let store = RedisStore::connect_cluster(cluster.urls(), NAMESPACE).await;
     store.unwrap()
 }
 
-fn owned_by(cluster: &RedisCluster, node: usize) -> StorageKey {
+pub(crate) fn owned_by(cluster: &RedisCluster, node: usize) -> StorageKey {
     let port = cluster.nodes()[node].port();
     let mut keys = (0..100).map(key);
     let owned = keys.find(|key| cluster.owner(&stored(key)).port() == port);
@@ -96,69 +93,6 @@ async fn a_cluster_may_be_down_at_the_start_but_wrong_credentials_are_an_error()
         matches!(claimed.await, Ok(Ok(_)))
     })
     .await;
-}
-
-/// Moves a slot like an operator: first its keys, and then its owner.
-struct Move<'a> {
-    from: &'a RedisServer,
-    to: &'a RedisServer,
-    slot: String,
-}
-
-impl<'a> Move<'a> {
-    fn begin(from: &'a RedisServer, to: &'a RedisServer, key: &str) -> Self {
-        let slot = from.cli(&["CLUSTER", "KEYSLOT", key]);
-        let (source, target) = (from.cli(&["CLUSTER", "MYID"]), to.cli(&["CLUSTER", "MYID"]));
-        to.cli(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source]);
-        from.cli(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target]);
-        let port = to.port().to_string();
-        from.cli(&["MIGRATE", "127.0.0.1", &port, key, "0", "1000"]);
-        Self { from, to, slot }
-    }
-
-    fn finish(self) {
-        let target = self.to.cli(&["CLUSTER", "MYID"]);
-        for node in [self.to, self.from] {
-            node.cli(&["CLUSTER", "SETSLOT", &self.slot, "NODE", &target]);
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_slot_that_moves_is_no_outage() {
-    let cluster = RedisCluster::start();
-    let store = store(&cluster).await;
-    let client = Client {
-        store: &store,
-        key: owned_by(&cluster, 0),
-    };
-    let name = stored(&client.key);
-    let token = Token::unique();
-    let claimed = client.claim(claim(token)).await.unwrap();
-    assert_eq!(claimed, ClaimOutcome::Claimed);
-    let [one, two, _] = cluster.nodes() else {
-        panic!("three nodes");
-    };
-
-    let moving = Move::begin(one, two, &name);
-    let found = client.claim(claim(Token::unique())).await.unwrap();
-    assert!(
-        matches!(found, ClaimOutcome::InProgress { .. }),
-        "{found:?}"
-    );
-    let renewed = client.renew(claim(token)).await.unwrap();
-    assert_eq!(renewed, RenewOutcome::Renewed);
-    moving.finish();
-    let renewed = client.renew(claim(token)).await.unwrap();
-    assert_eq!(renewed, RenewOutcome::Renewed);
-
-    let moving = Move::begin(two, one, &name);
-    // While a slot moves, no command can use two of its keys.
-    let completed = client.complete(token, record(9)).await.unwrap();
-    assert_eq!(completed, CompleteOutcome::Stored);
-    moving.finish();
-    let completed = client.complete(token, record(9)).await.unwrap();
-    assert_eq!(completed, CompleteOutcome::Stored);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

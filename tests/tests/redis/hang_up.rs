@@ -11,7 +11,7 @@ use idempotent_tests::{
 };
 use tokio::{join, time::sleep};
 
-use super::client::{NAMESPACE, store};
+use super::client::{NAMESPACE, statistic, store};
 
 const RECORD_BYTES: usize = 256 << 10;
 const RETRIES: usize = 20;
@@ -24,12 +24,9 @@ async fn report() -> Vec<u8> {
 
 /// How many copies of the record the servers have sent so far.
 fn copies_sent(servers: &[RedisServer]) -> usize {
-    let bytes = servers.iter().map(|server| {
-        let info = server.cli(&["INFO", "stats"]);
-        let mut lines = info.lines();
-        let bytes = lines.find_map(|line| line.strip_prefix("total_net_output_bytes:"));
-        bytes.unwrap().trim().parse::<usize>().unwrap()
-    });
+    let bytes = servers
+        .iter()
+        .map(|server| statistic(server, "total_net_output_bytes"));
     bytes.sum::<usize>() / RECORD_BYTES
 }
 

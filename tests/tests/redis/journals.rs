@@ -21,10 +21,10 @@ use idempotent_tests::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::client::{keys, store, stored};
+use super::client::{keys, statistic, store, stored};
 
 /// The name of the index that lists this journal.
-fn index(id: StorageKey) -> String {
+pub(crate) fn index(id: StorageKey) -> String {
     stored(&id).replace(&id.to_string(), "journals")
 }
 
@@ -394,11 +394,7 @@ async fn a_list_does_not_transfer_large_results() {
         (listed.len(), operator.journal_stats().await.unwrap().open),
         (3, 3)
     );
-    let stats = server.cli(&["INFO", "stats"]);
-    let sent = stats
-        .lines()
-        .find_map(|line| line.strip_prefix("total_net_output_bytes:"));
-    let sent: usize = sent.unwrap().trim().parse().unwrap();
+    let sent = statistic(&server, "total_net_output_bytes");
     assert!(sent < 20_000, "{sent} bytes");
 
     let journal = operator.journal(listed[0].id).await.unwrap().unwrap();

@@ -13,9 +13,10 @@ use super::{
 };
 
 /// The store needs these permissions.
-const NEEDED: &str = "user app on >secret resetkeys ~tests:* resetchannels -@all +set +get +pttl +pexpire +rename +del +unlink +evalsha +eval +time +zadd +zrem +zrange +zlexcount";
+const NEEDED: &str = "user app on >secret resetkeys ~tests:* resetchannels -@all +set +get +getrange +strlen +pttl +pexpire +rename +del +unlink +evalsha +eval +time +zadd +zrem +zrange +zlexcount";
 /// With these permissions, too, the server denies nothing.
-const WANTED: &str = "+info +config|get +exists +getrange +client|info +client|kill +client|tracking +client|caching";
+const WANTED: &str =
+    "+info +config|get +exists +client|info +client|kill +client|tracking +client|caching";
 
 async fn works_with(rules: &str) {
     let server = RedisServer::with(&[rules]);

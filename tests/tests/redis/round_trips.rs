@@ -23,7 +23,7 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
     let (proxy, url) = proxied(&server);
     let store = store_at(&url).await;
     // At the first record, the server does not know the script yet.
-    for (n, trips, bytes) in [(0, 3, 100), (1, 2, 100), (2, 2, 5_000), (3, 2, 100)] {
+    for (n, trips, bytes) in [(0, 3, 100), (1, 2, 100), (2, 2, 5_000), (3, 2, 16 << 10)] {
         let client = Client {
             store: &store,
             key: key(n),
@@ -44,7 +44,7 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
 }
 
 #[tokio::test]
-async fn a_claim_is_one_command_and_a_record_one_or_two() {
+async fn a_claim_needs_no_script_and_a_record_one() {
     // The script writes a small record with `SET`. A large one is sent by `SET`, and the script
     // renames it.
     commands_of(100, 30, 0).await;

@@ -71,11 +71,10 @@ async fn check_service(wrong: &str) {
     let server = Fake::start({
         let (is_wrong, wrong) = (Arc::clone(&is_wrong), wrong.to_owned());
         move |command| {
-            let is_set = command.first().is_some_and(|name| name == "SET");
-            let right = if is_set {
-                "$-1\r\n"
-            } else {
-                "*2\r\n$-1\r\n:-2\r\n"
+            let right = match &*command[0] {
+                "SET" => "+OK\r\n",
+                "GETRANGE" => "$0\r\n\r\n",
+                _ => "*2\r\n$-1\r\n:-2\r\n",
             };
             let answer = if is_wrong.load(Ordering::SeqCst) {
                 &wrong

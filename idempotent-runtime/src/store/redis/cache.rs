@@ -5,21 +5,25 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use once_cell::sync::Lazy;
 use redis::Cmd;
 
-use super::{GET, RedisLock, RedisStore, Stored, errors::explain, milliseconds};
+use super::{RedisLock, RedisStore, connection::Script, errors::explain, milliseconds};
 use crate::{
     error::{Error, StoreError},
     lock::DistributedLock,
     store::{Cache, Store},
 };
 
+static GET: Lazy<Script> = Lazy::new(|| Script::new(include_str!("get_cached.lua")));
+
 /// A [`Cache`] in Redis 7.0 or later, with a [`RedisLock`] on the same connection.
 ///
 /// Prefer a [`RedisStore`], unless your service must use the cache and the lock for other things
 /// too. A [`LockedStore`](crate::store::LockedStore) on this cache needs about ten round trips for
 /// a first request. If its lock expires too early, a request can run twice. A `RedisStore` needs
-/// two round trips and no lock. Both need one round trip for a replay.
+/// two round trips and no lock. It also limits the transfers of large records. This cache does
+/// not, so a flood of large responses can keep claims from being renewed.
 ///
 /// The keys in Redis are `<namespace>:cache:<key>`. While the server rejects writes, for example
 /// as a replica, reading a missing key is an error: the master may have this key.
@@ -74,7 +78,7 @@ impl Cache for RedisCache {
     async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         let key = self.key(key);
         let stored = self.0.connection.run(&GET, &[&key], &[], None).await;
-        let (value, _): Stored = stored.map_err(|error| explain(&key, error))?;
+        let value: Option<Vec<u8>> = stored.map_err(|error| explain(&key, error))?;
         Ok(value.map(Bytes::from))
     }
 

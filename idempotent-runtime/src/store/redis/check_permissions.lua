@@ -4,9 +4,10 @@
 if not rawget(redis, 'acl_check_cmd') then return end
 local key = KEYS[1]
 for _, command in ipairs({
-  {'SET', key, '', 'GET'}, {'GET', key}, {'PTTL', key}, {'PEXPIRE', key, '1'}, {'DEL', key},
+  {'SET', key, ''}, {'GET', key}, {'PTTL', key}, {'PEXPIRE', key, '1'}, {'DEL', key},
   {'EVALSHA', '', '1', key}, {'TIME'}, {'ZADD', key, '0', ''}, {'ZREM', key, ''},
-  {'ZRANGE', key, '0', '0'}, {'ZLEXCOUNT', key, '-', '+'},
+  {'ZRANGE', key, '0', '0'}, {'ZLEXCOUNT', key, '-', '+'}, {'GETRANGE', key, '0', '0'},
+  {'STRLEN', key},
 }) do
   local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(command))
   if not is_known then

@@ -21,7 +21,8 @@ use std::{
 use futures_util::future::try_join;
 use parking_lot::Mutex;
 use redis::{
-    Cmd, ErrorKind, FromRedisValue, RedisError, RedisResult, ServerErrorKind, cmd, from_redis_value,
+    Cmd, ErrorKind, FromRedisValue, RedisError, RedisResult, ServerErrorKind,
+    aio::MultiplexedConnection, cmd, from_redis_value,
 };
 use tokio::{select, time::timeout};
 
@@ -163,6 +164,15 @@ impl Connection {
     pub(super) fn knows_claim(&self, key: &str) -> bool {
         let link = self.link.lock();
         matches!(link.as_deref(), Some(Link::Single { waiters, .. }) if waiters.knows_claim(key))
+    }
+
+    /// The connection, if it is known to lead to one server. While the slot of a cluster moves,
+    /// redis-rs cannot redirect two commands at the same time.
+    pub(super) fn for_pipeline(&self) -> Option<MultiplexedConnection> {
+        match self.link.lock().as_deref()? {
+            Link::Single { connection, .. } => Some(connection.clone()),
+            _ => None,
+        }
     }
 
     /// Opens a new connection and uses it for all later commands.

@@ -41,14 +41,6 @@ pub(super) fn is_rejection(error: &RedisError) -> bool {
     is_permanent || reasons.iter().any(|reason| message.contains(reason))
 }
 
-/// True if the server currently rejects writes, but serves reads.
-pub(super) fn is_read_only(error: &RedisError) -> bool {
-    matches!(
-        error.code(),
-        Some("READONLY" | "OOM" | "NOREPLICAS" | "MISCONF")
-    )
-}
-
 /// True if a cluster has rejected a script, because its slot is moving and no node has all its keys.
 pub(super) fn is_slot_moving(error: &RedisError) -> bool {
     matches!(error.code(), Some("TRYAGAIN" | "ASK"))

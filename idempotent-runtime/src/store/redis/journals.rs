@@ -16,7 +16,9 @@
 //! paused <opened> <id>           only a paused workflow
 //! ```
 
-use std::{any::Any, collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    any::Any, collections::BTreeMap, pin::pin, sync::atomic::Ordering::Relaxed, time::Duration,
+};
 
 use async_trait::async_trait;
 use const_hex::encode;
@@ -28,9 +30,9 @@ use super::{
     RedisStore, Stored,
     connection::Script,
     errors::{explain, is_slot_moving},
-    milliseconds, read,
+    milliseconds,
     server::Server,
-    write,
+    size_of_large_record, write,
 };
 use crate::{
     clock,
@@ -189,22 +191,19 @@ impl RedisStore {
             };
             format!("{kind} {}", encode(token.as_bytes()))
         });
-        let value = new.map(|new| write(&key, &new)).transpose()?;
+        let value = new.as_ref().map(|new| write(&key, new)).transpose()?;
         let values = [expected.as_bytes(), value.as_deref().unwrap_or_default()];
+        let keys = [&*key, &index];
+        let lifetime = Some(milliseconds(lifetime));
+        let swap = pin!(self.connection.run(&SWAP, &keys, &values, lifetime));
         let (written_at, stored): (Option<UnixMillis>, Stored) = self
-            .connection
-            .run(
-                &SWAP,
-                &[&key, &index],
-                &values,
-                Some(milliseconds(lifetime)),
-            )
+            .limit_write(&key, new.as_ref(), swap)
             .await
             .map_err(|error| explain(&key, error))?;
         Ok(match written_at {
             Some(at) => Swap::Written { at },
             None => Swap::Rejected {
-                stored: read(&key, Ok(stored))?,
+                stored: self.read(&key, Ok(stored)).await?,
             },
         })
     }
@@ -348,10 +347,14 @@ impl RedisStore {
     ) -> store::Result<Option<(StorageKey, JournalEntry)>> {
         let id = position.key;
         let key = self.key(&id);
-        match read(
-            &key,
-            self.connection.run(&GET_LISTED, &[&key], &[], None).await,
-        ) {
+        let stored: RedisResult<Stored> =
+            self.connection.run(&GET_LISTED, &[&key], &[], None).await;
+        let entry = match &stored {
+            // The journal is closed, so the list need not wait for its record.
+            Ok((Some(value), size)) if size_of_large_record(value, *size).is_some() => Ok(None),
+            _ => self.read(&key, stored).await,
+        };
+        match entry {
             Ok(Some(Entry::Journal(journal))) if journal.position(id) == Some(position) => {
                 // A write may have moved the journal to another list since its member was read.
                 return Ok(list.contains(&journal).then_some((id, *journal)));

@@ -3,6 +3,7 @@
 mod cache;
 mod lock;
 mod journals;
+mod transfer_limit;
 mod connection;
 mod server;
 mod given_connection;
@@ -13,6 +14,7 @@ mod errors;
 
 use std::{
     fmt,
+    pin::pin,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
@@ -21,17 +23,22 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join;
 use once_cell::sync::Lazy;
-use redis::{Cmd, RedisResult, aio::ConnectionLike};
+use redis::{Cmd, RedisResult, Value, aio::ConnectionLike, pipe};
+use tokio::time::timeout;
 
 pub use self::{cache::RedisCache, lock::RedisLock};
 use self::{
     connection::{Connection, Script},
-    errors::{connect_failed, explain, is_read_only, is_rejection},
+    errors::{connect_failed, explain, is_rejection},
     given_connection::GivenConnection,
     journals::hash_tag,
     server::{Server, parse, parse_all},
+    transfer_limit::{MAX_SMALL_BYTES, TransferLimit},
 };
-use super::{Entry, Journals, Put, StorageKey, Store, StoreError, Swap, Token, format};
+use super::{
+    Claim, Entry, Journals, Put, StorageKey, Store, StoreError, Swap, Token, command_timeout,
+    format,
+};
 use crate::{
     clock::FOREVER,
     error::{Error, ErrorKind},
@@ -60,9 +67,17 @@ const MAX_SCRIPT_BYTES: usize = 2 << 10;
 const STAGING_TTL: Duration = Duration::from_secs(10);
 /// If a value is larger, Redis closes the connection that all requests share.
 const MAX_VALUE_BYTES: usize = 512 << 20;
+/// This many bytes of large records are read at a time. The slowest supported network needs 0.2 s
+/// for them.
+const MAX_READ_BYTES: u32 = 2 << 20;
+/// The same for writes. Their limit is higher, because a long backlog costs records their response.
+const MAX_WRITE_BYTES: u32 = 4 << 20;
+/// How long a command waits for its turn to read a large record.
+const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The value that was stored under a key, and the milliseconds until it expires. A negative number
-/// means that the value never expires. For a journal, the number is the time of the server.
+/// means that the value never expires. For a journal, the number is the time of the server. Of a
+/// large record, a script returns only the first line, and the number is the size of the record.
 type Stored = (Option<Vec<u8>>, i64);
 
 /// Keeps claims and records in Redis 7.0 or later, or in Valkey: on one server, on a master that
@@ -125,6 +140,13 @@ type Stored = (Option<Vec<u8>>, i64);
 /// * **Proxies.** The store speaks RESP3. Behind a proxy without it, use
 ///   [`from_connection`](Self::from_connection).
 ///
+/// # Large records
+///
+/// A record is large if its body has more than about 16 KiB. The store writes only 4 MiB and reads
+/// only 2 MiB of such records at a time, so that they do not hold up renewals and small requests. A
+/// large replay needs up to three round trips, and gets a 503 if it has waited for its turn for four
+/// seconds. Journals never wait, so a flood of large journals can still delay other commands.
+///
 /// # What is stored
 ///
 /// Each request has one key, `<namespace>:{<tag>}:<64 hexadecimal
@@ -143,13 +165,13 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// ```text
 /// ACL SETUSER orders on >secret resetkeys ~orders-api:* resetchannels -@all
-///   +set +get +pttl +pexpire +rename +del +unlink +evalsha +eval
+///   +set +get +getrange +strlen +pttl +pexpire +rename +del +unlink +evalsha +eval
 ///   +time +zadd +zrem +zrange +zlexcount
 /// ```
 ///
 /// A database in the URL also needs `+select`, and a cluster needs `+cluster|slots +ping`.
 ///
-/// Also grant `+info +config|get +exists +getrange +client|info +client|kill +client|tracking
+/// Also grant `+info +config|get +exists +client|info +client|kill +client|tracking
 /// +client|caching`, and `+client|setinfo` from version 7.2. Without these permissions, the store
 /// cannot check the version and the settings, close old connections, or wake waiting requests, and
 /// an idle worker sends more commands.
@@ -159,6 +181,8 @@ pub struct RedisStore {
     namespace: Namespace,
     /// True if each index listed a journal when all were last read.
     has_all_indexes: Arc<AtomicBool>,
+    large_reads: TransferLimit,
+    large_writes: TransferLimit,
 }
 
 impl RedisStore {
@@ -262,6 +286,8 @@ impl RedisStore {
             connection: Arc::new(connection),
             namespace,
             has_all_indexes: Arc::default(),
+            large_reads: TransferLimit::new(MAX_READ_BYTES),
+            large_writes: TransferLimit::new(MAX_WRITE_BYTES),
         })
     }
 
@@ -274,26 +300,42 @@ impl RedisStore {
     /// Writes a claim if nothing is stored under `key`, or if the same request has written the
     /// stored claim.
     async fn put_claim(&self, key: &str, claim: &[u8], lifetime: u64) -> RedisResult<Stored> {
-        // This `SET` writes only if the key is free, and otherwise returns what is stored. It is
-        // faster than the script `put.lua`, and is enough if the key is free or has a record. If
-        // the key has a claim, only the script can compare the tokens.
-        if !self.connection.knows_claim(key) {
-            let mut set = Cmd::with_capacity(7, key.len() + claim.len() + 32);
-            set.arg("SET").arg(key).arg(claim);
-            set.arg("NX").arg("GET").arg("PX").arg(lifetime);
-            match self.connection.send::<Option<Vec<u8>>>(&set).await {
-                // The key has a claim. The script compares the tokens, and reads how long this
-                // claim is valid.
-                Ok(Some(stored)) if stored.starts_with(format::CLAIM.as_bytes()) => {}
-                // The script also returns the time of the server, which a journal needs.
-                Ok(Some(stored)) if stored.starts_with(format::JOURNAL.as_bytes()) => {}
-                // The server accepts no writes at the moment. If there is a record, the script
-                // below writes nothing, and can still return this record.
-                Err(error) if is_read_only(&error) => {}
-                reply => return Ok((reply?, 0)),
-            }
+        // During a flood of large replays, even the beginnings of the records would fill the link.
+        if !self.connection.knows_claim(key)
+            && self.large_reads.is_idle()
+            && let Some(stored) = self.claim_without_script(key, claim, lifetime).await
+        {
+            return Ok(stored);
         }
-        Box::pin(self.connection.run(&PUT, &[key], &[claim], Some(lifetime))).await
+        Box::pin(self.put_by_script(key, claim, lifetime)).await
+    }
+
+    /// Claims a free key, or reads a small record. This costs Redis half as much time as `put.lua`.
+    /// Returns `None` in all other cases, and after any error. These need the script.
+    ///
+    /// `SET NX GET` would return a record of any size. So this pipelines two commands, between which
+    /// the key can change. Only the reply to `SET` grants the claim.
+    async fn claim_without_script(&self, key: &str, claim: &[u8], lifetime: u64) -> Option<Stored> {
+        let mut connection = self.connection.for_pipeline()?;
+        let mut set = Cmd::with_capacity(6, key.len() + claim.len() + 32);
+        set.arg("SET").arg(key).arg(claim);
+        set.arg("NX").arg("PX").arg(lifetime);
+        // The range includes its end, so one more byte shows that a value was cut.
+        let mut get = Cmd::with_capacity(4, key.len() + 16);
+        get.arg("GETRANGE").arg(key).arg(0).arg(MAX_SMALL_BYTES);
+        let mut commands = pipe();
+        commands.add_command(set).add_command(get);
+        let replies = connection.req_packed_commands(&commands, 0, 2).await.ok()?;
+        command_timeout::restart();
+        match <[Value; 2]>::try_from(replies).ok()? {
+            [Value::Okay, Value::BulkString(_)] => Some((None, 0)),
+            [Value::Nil, Value::BulkString(value)]
+                if is_record(&value) && value.len() <= MAX_SMALL_BYTES =>
+            {
+                Some((Some(value), 0))
+            }
+            _ => None,
+        }
     }
 
     /// Writes a record, unless `key` has one already. The record also replaces the claim of another
@@ -326,9 +368,71 @@ impl RedisStore {
             // while it moves them to another node. So the whole record is now sent to the script,
             // which then needs only one key.
         }
+        self.put_by_script(key, record, lifetime).await
+    }
+
+    async fn put_by_script(&self, key: &str, entry: &[u8], lifetime: u64) -> RedisResult<Stored> {
         self.connection
-            .run(&PUT, &[key], &[record], Some(lifetime))
+            .run(&PUT, &[key], &[entry], Some(lifetime))
             .await
+    }
+
+    /// Runs the `command` that writes `entry`. A record with a large body first waits for its turn.
+    async fn limit_write<T>(
+        &self,
+        key: &str,
+        entry: Option<&Entry>,
+        command: impl Future<Output = T> + Unpin,
+    ) -> T {
+        if let Some(Entry::Record { record, .. }) = entry
+            && record
+                .body()
+                .is_some_and(|body| body.len() > MAX_SMALL_BYTES)
+        {
+            let permit = self.large_writes.acquire(record.response_bytes()).await;
+            return permit.transfer(&self.connection, key, command).await;
+        }
+        command.await
+    }
+
+    /// Reads the entry that Redis has returned for a key. If that is only the first line of a large
+    /// record, fetches the record.
+    async fn read(&self, key: &str, stored: RedisResult<Stored>) -> store::Result<Option<Entry>> {
+        let (Some(mut value), time) = stored.map_err(|error| explain(key, error))? else {
+            return Ok(None);
+        };
+        if let Some(size) = size_of_large_record(&value, time) {
+            value = Box::pin(self.fetch_large_record(key, size)).await?;
+        }
+        let expires_in = u64::try_from(time).map_or(Duration::MAX, Duration::from_millis);
+        // Redis removes a claim at the end of its lease. So the lease is still valid, even if Redis
+        // has rounded the remaining time down to zero.
+        let lease_left = expires_in.max(Duration::from_millis(1));
+        format::read(
+            format_args!("{key} in Redis"),
+            &value.into(),
+            lease_left,
+            time,
+        )
+        .map(Some)
+    }
+
+    async fn fetch_large_record(&self, key: &str, size: usize) -> store::Result<Vec<u8>> {
+        let Ok(permit) = timeout(READ_QUEUE_TIMEOUT, self.large_reads.acquire(size)).await else {
+            let busy = StoreError::busy(format!(
+                "the record at {key} was not read, because too many large records are being read \
+                 from Redis: limit the rate of each caller, or lower `max_response_bytes`"
+            ));
+            // No claim was written, and a release would ask for the record again.
+            return Err(busy.never_sent());
+        };
+        let get = Cmd::get(key);
+        let get = self.connection.send::<Option<Vec<u8>>>(&get);
+        let value = permit.transfer(&self.connection, key, get).await;
+        value
+            .map_err(|error| explain(key, error))?
+            .filter(|value| is_record(value))
+            .ok_or_else(|| StoreError::busy(format!("the record at {key} has just expired")))
     }
 
     /// Returns false if the lock under `key` has expired or has another owner.
@@ -354,7 +458,8 @@ impl RedisStore {
 impl Store for RedisStore {
     async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
         let key = self.key(key);
-        read(&key, self.connection.run(&GET, &[&key], &[], None).await)
+        let stored = self.connection.run(&GET, &[&key], &[], None).await;
+        self.read(&key, stored).await
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
@@ -371,21 +476,36 @@ impl Store for RedisStore {
         let value = write(&key, &entry)?;
         let lifetime = milliseconds(lifetime);
         let stored = match &entry {
-            Entry::Record { token, .. } => self.put_record(&key, *token, &value, lifetime).await,
+            Entry::Record { token, .. } => {
+                let put = pin!(self.put_record(&key, *token, &value, lifetime));
+                self.limit_write(&key, Some(&entry), put).await
+            }
             _ => self.put_claim(&key, &value, lifetime).await,
         };
-        Ok(match read(&key, stored)? {
-            Some(stored) if !entry.may_replace(&stored) => Put::Rejected { stored },
-            stored => Put::Written {
-                replaced: stored.map(|stored| stored.token()),
-            },
-        })
+        // An earlier command has stored this large record, so it need not be read back.
+        if let Ok((Some(first_line), size)) = &stored
+            && size_of_large_record(first_line, *size) == Some(value.len())
+            && value.starts_with(first_line)
+        {
+            return Ok(Put::Rejected { stored: entry });
+        }
+        Ok(put_result(&entry, self.read(&key, stored).await?))
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
         let key = self.key(key);
         let stored = self.remove_claim(&key, token).await;
-        read(&key, stored)
+        self.read(&key, stored).await
+    }
+
+    /// Unlike `put`, this sends only the script. So a renewal takes effect even if no reply arrives.
+    async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> store::Result<Put> {
+        let key = self.key(key);
+        let entry = Entry::Claim(claim);
+        let stored = self
+            .put_by_script(&key, &entry.to_bytes(), milliseconds(claim.lease))
+            .await;
+        Ok(put_result(&entry, self.read(&key, stored).await?))
     }
 
     fn journals(&self) -> Option<&dyn Journals> {
@@ -433,17 +553,24 @@ fn write(key: &str, entry: &Entry) -> Result<Bytes, StoreError> {
     Ok(value)
 }
 
-/// Reads the entry that Redis has returned for a key.
-fn read(key: &str, stored: RedisResult<Stored>) -> Result<Option<Entry>, StoreError> {
-    let (value, time) = stored.map_err(|error| explain(key, error))?;
-    let Some(value) = value.map(Bytes::from) else {
-        return Ok(None);
-    };
-    let expires_in = u64::try_from(time).map_or(Duration::MAX, Duration::from_millis);
-    // Redis removes a claim at the end of its lease. So the lease is still valid, even if Redis has
-    // rounded the remaining time down to zero.
-    let lease_left = expires_in.max(Duration::from_millis(1));
-    format::read(format_args!("{key} in Redis"), &value, lease_left, time).map(Some)
+fn is_record(value: &[u8]) -> bool {
+    value.starts_with(format::RECORD.as_bytes())
+}
+
+/// Takes the two parts of a [`Stored`]. Returns `None` if it has the whole value.
+fn size_of_large_record(value: &[u8], number: i64) -> Option<usize> {
+    let is_cut = is_record(value) && value.len() == format::FIRST_LINE;
+    usize::try_from(number).ok().filter(|_| is_cut)
+}
+
+/// `stored` is what the key had before `entry` was put.
+fn put_result(entry: &Entry, stored: Option<Entry>) -> Put {
+    match stored {
+        Some(stored) if !entry.may_replace(&stored) => Put::Rejected { stored },
+        stored => Put::Written {
+            replaced: stored.map(|stored| stored.token()),
+        },
+    }
 }
 
 /// Rounds up, because Redis rejects an expiry of zero.
