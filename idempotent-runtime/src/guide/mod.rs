@@ -134,6 +134,10 @@ pub mod runbook {}
 pub mod admin {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("maintenance.md")]
+pub mod maintenance {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("upgrades.md")]
 ///
 /// ## The migration files

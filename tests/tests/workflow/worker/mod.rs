@@ -10,6 +10,8 @@ mod versions;
 mod parking;
 mod incidents;
 mod pause;
+#[cfg(feature = "servers")]
+mod restore;
 mod refunds;
 mod transactions;
 mod upgrade;
