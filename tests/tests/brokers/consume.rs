@@ -1,11 +1,15 @@
 //! Messages are handled once, delivered again after a failure, or become dead letters.
 
-use std::{slice, sync::mpsc, time::Duration};
+use std::{future::pending, slice, sync::mpsc, time::Duration};
 
 use idempotent_runtime::messages::{
     Consumer, Delivery, Event, Inbox, Message, MessageBusSettings, Publisher as _,
 };
-use idempotent_tests::{postgres::PostgresDatabase, wait::eventually};
+use idempotent_tests::{
+    http::{Runs, until},
+    postgres::PostgresDatabase,
+    wait::eventually,
+};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
@@ -28,6 +32,7 @@ on_each_broker! {
     a_consumer_leaves_one_database_connection_to_others
     a_dead_letter_that_is_moved_back_has_all_its_retries_again
     headers_reach_the_handler_its_retries_and_the_dead_letter
+    a_message_is_acknowledged_although_its_hook_hangs
 }
 
 async fn each_consumer_group_handles_a_message_once<B: Broker>() {
@@ -348,4 +353,29 @@ async fn one_id_on_two_types_of_event_is_a_dead_letter<B: Broker>() {
     running.end().await;
     assert_eq!(broker.len("billing.dead").await, Some(0));
     assert_eq!(payments.items().await, [""; 0]);
+}
+
+async fn a_message_is_acknowledged_although_its_hook_hangs<B: Broker>() {
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let hooks = Runs::default();
+    let inbox = Inbox::new(payments.pool.clone(), "billing").await.unwrap();
+    let consumer = Consumer::new(inbox, settings(1)).unwrap().on({
+        let hooks = hooks.clone();
+        move |_: Delivery<Paid>, mut tx| {
+            let hooks = hooks.clone();
+            tx.after_commit(async move {
+                let _ = hooks.add();
+                pending::<()>().await;
+            });
+            async { Ok(()) }
+        }
+    });
+    let running = Running::start(broker.source("billing"), consumer);
+    for id in ["one", "one", "two"] {
+        broker.publish(id, &paid("tea")).await;
+    }
+    payments.until_handled(2).await;
+    until(|| hooks.count() >= 2).await;
+    running.end().await;
+    assert_eq!((hooks.count(), broker.len("billing").await), (2, Some(0)));
 }

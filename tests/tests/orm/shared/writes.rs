@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::{extract::State, http::StatusCode, routing::post};
+use axum::{Extension, extract::State, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
     Tx, idempotent,
@@ -11,10 +11,11 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::{
         Outcome::{self, Fresh},
-        Runs,
+        Runs, until,
     },
     process::{Kill, Process, arguments, is_listening},
 };
+use sea_orm::{DatabaseConnection, EntityTrait as _};
 use tokio::net::TcpListener;
 
 use super::{Db, MODULE, Placed, Shop, fail_first, request, service};
@@ -122,4 +123,26 @@ async fn a_consumer_rolls_back_a_failure_and_skips_a_duplicate() {
         consumer.deliver(&message).await.unwrap();
         assert_eq!(shop.items().await, ["tea"]);
     }
+}
+
+#[tokio::test]
+async fn a_hook_finds_the_committed_model() {
+    #[idempotent(transaction)]
+    async fn create(Extension((db, found)): Extension<(DatabaseConnection, Runs)>, mut tx: Tx<Db>) {
+        let id = insert(&tx.sea_orm(), "tea").await.unwrap();
+        tx.after_commit(async move {
+            order::Entity::find_by_id(id)
+                .one(&db)
+                .await
+                .unwrap()
+                .unwrap();
+            let _ = found.add();
+        });
+    }
+    let (shop, found) = (Shop::new().await, Runs::default());
+    let db = DatabaseConnection::from(shop.store.pool().clone());
+    let app = service(&shop.url, post(create)).await;
+    let app = app.layer(Extension((db, found.clone())));
+    request(&app, "").await.assert_fresh(200);
+    until(|| found.count() == 1).await;
 }

@@ -23,6 +23,7 @@ mod decisions;
 mod limits;
 mod client;
 mod transactions;
+mod after_commit;
 mod crash_testing;
 mod crash_testing_waits;
 
