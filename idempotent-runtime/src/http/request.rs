@@ -17,8 +17,8 @@ use crate::{
     body::has_content_type,
     engine::{KeyHolder, Request},
     key::{
-        self, Comparison, Fingerprint, Identity, KeySource, ParsedKey, Part, Scope, Subject,
-        is_json, is_repeated, without_names,
+        self, Comparison, Fingerprint, IdempotencyKey, Identity, KeySource, ParsedKey, Part, Scope,
+        Subject, is_json, is_repeated, without_names,
     },
     runtime::Runtime,
     telemetry::{metrics::RouteMetrics, warnings::Warning},
@@ -66,10 +66,11 @@ impl KeyedRequest {
         };
         scope.push(Part::Method, method.as_bytes());
         if key_source == KeySource::Header {
-            match key::parse(&parts.headers, &runtime.settings.header) {
-                Ok(key) => scope.push_key(Part::Key, &key.unwrap_or_default()),
-                Err(why) => return Err(Problem::KeyMalformed(why).response(Some(&runtime))),
-            }
+            let malformed = |why| Problem::KeyMalformed(why).response(Some(&runtime));
+            let key = key::parse(&parts.headers, &runtime.settings.header).map_err(malformed)?;
+            let key = key.unwrap_or_default();
+            key::reject_placeholder(&key).map_err(malformed)?;
+            scope.push_key(Part::Key, &key);
         }
         for name in &runtime.scope_headers {
             if is_repeated(parts, name) {
@@ -122,6 +123,7 @@ impl KeyedRequest {
         options: &Options<'_>,
         key: ParsedKey,
     ) -> Result<(), Response> {
+        let key = key.and_then(IdempotencyKey::unless_placeholder);
         let key = key.map_err(|error| {
             self.reject_key(options, Problem::ArgumentKeyMalformed(&error), &error)
         })?;

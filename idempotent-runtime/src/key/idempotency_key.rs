@@ -45,6 +45,12 @@ impl IdempotencyKey {
         str::from_utf8(bytes).ok().map(|text| Self(text.into()))
     }
 
+    /// Applies [`reject_placeholder`] to the value of the option `key`.
+    pub(crate) fn unless_placeholder(self) -> ParsedKey {
+        reject_placeholder(self.0.as_bytes()).map_err(invalid_key)?;
+        Ok(self)
+    }
+
     /// A key that no other request has: a UUID of version 7.
     #[cfg(feature = "client")]
     pub(crate) fn unique() -> Self {
@@ -72,9 +78,7 @@ impl FromStr for IdempotencyKey {
     fn from_str(text: &str) -> Result<Self, Error> {
         let checked =
             check_characters(text.as_bytes()).and_then(|()| check_length(text.as_bytes()));
-        let error =
-            |reason| Error::new(ErrorKind::Request, format!("the idempotency key {reason}"));
-        checked.map(|()| Self(text.into())).map_err(error)
+        checked.map(|()| Self(text.into())).map_err(invalid_key)
     }
 }
 
@@ -143,14 +147,36 @@ pub(crate) fn parse_value(value: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
 /// True for a UUID of version 4 or 7. The other versions are made from a name or a clock, so they
 /// can be guessed.
 pub(crate) fn is_random_uuid(key: &[u8]) -> bool {
-    // A key from a JSON value has quotes.
-    let key = match key {
-        [b'"', unquoted @ .., b'"'] => unquoted,
-        _ => key,
-    };
-    Uuid::try_parse_ascii(key).is_ok_and(|uuid| {
+    Uuid::try_parse_ascii(without_quotes(key)).is_ok_and(|uuid| {
         uuid.get_variant() == Variant::RFC4122 && matches!(uuid.get_version_num(), 4 | 7)
     })
+}
+
+/// Rejects what programming languages print for a missing value. All requests of such a client would
+/// have the same key, and only the first one would run.
+pub(crate) fn reject_placeholder(key: &[u8]) -> Result<(), &'static str> {
+    let key = without_quotes(key);
+    if matches!(key, b"undefined" | b"null" | b"None" | b"NaN")
+        || Uuid::try_parse_ascii(key).is_ok_and(|uuid| uuid.is_nil())
+    {
+        return Err(
+            "stands for a missing value, such as `undefined`, `null` or the nil UUID, so the \
+             client has a bug: generate a unique key for each operation",
+        );
+    }
+    Ok(())
+}
+
+/// A key from a JSON value has quotes.
+fn without_quotes(key: &[u8]) -> &[u8] {
+    match key {
+        [b'"', unquoted @ .., b'"'] => unquoted,
+        _ => key,
+    }
+}
+
+fn invalid_key(reason: &str) -> Error {
+    Error::new(ErrorKind::Request, format!("the idempotency key {reason}"))
 }
 
 fn check_characters(text: &[u8]) -> Result<(), &'static str> {

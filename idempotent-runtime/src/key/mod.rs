@@ -18,6 +18,8 @@ pub use self::{
 pub(crate) use self::{
     caller::{Identity, is_repeated},
     fingerprint::{Comparison, Payloads, is_json, json_digest},
-    idempotency_key::{KeySource, ParsedKey, is_random_uuid, parse, parse_value},
+    idempotency_key::{
+        KeySource, ParsedKey, is_random_uuid, parse, parse_value, reject_placeholder,
+    },
     storage_key::{Namespace, Part, Scope, without_names},
 };

@@ -157,3 +157,28 @@ fn debug_output_shows_neither_a_key_nor_a_subject() {
     assert_eq!(format!("{key:?}"), "IdempotencyKey(..)");
     assert_eq!(format!("{:?}", Subject::new("alice")), "Subject(..)");
 }
+
+pub(crate) const PLACEHOLDERS: [&str; 5] = [
+    "undefined",
+    "null",
+    "None",
+    "NaN",
+    "00000000-0000-0000-0000-000000000000",
+];
+
+#[tokio::test]
+async fn only_the_server_rejects_a_key_that_stands_for_a_missing_value() {
+    let (app, runs) = app(&InMemory::shared());
+    for placeholder in PLACEHOLDERS {
+        for key in [placeholder, &format!("\"{placeholder}\"")] {
+            let reply = send(&app, keyed("/", key, "")).await;
+            assert_eq!(reply.problem(), "urn:idempotency:key-malformed", "{key}");
+            assert!(reply.text().contains("the client has a bug"));
+        }
+        placeholder.parse::<IdempotencyKey>().unwrap();
+    }
+    assert_eq!(runs.count(), 0);
+    for key in ["NULL", "none", "nil", "0", "order-undefined"] {
+        send(&app, keyed("/", key, "")).await.assert_fresh(200);
+    }
+}

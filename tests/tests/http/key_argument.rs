@@ -111,8 +111,7 @@ async fn an_event_runs_once_although_its_body_changes() {
     let again = json(&app, "/webhook", r#"{"id":"evt_1","attempt":2}"#).await;
     again.assert_replayed(200);
     assert_eq!(again.text(), first.text());
-    // The text `null` is an id like any other.
-    for other in ["evt_2", "null"] {
+    for other in ["evt_2", "nullable"] {
         for is_replay in [false, true] {
             let reply = json(&app, "/webhook", &format!(r#"{{"id":"{other}"}}"#)).await;
             assert_eq!(reply.outcome(), Outcome::new(200, is_replay), "{other}");
@@ -225,14 +224,12 @@ async fn a_json_number_that_may_be_rounded_is_no_key_and_no_subject() {
 }
 
 #[tokio::test]
-async fn the_string_null_is_a_key_and_a_subject() {
+async fn the_string_null_is_a_subject() {
     for app in [app_with!(id: String => id), app_with!(id: Value => id)] {
-        for path in ["/key", "/subject"] {
-            for is_replay in [false, true] {
-                let reply = json(&app, path, r#""null""#).await;
-                assert_eq!(reply.outcome(), Outcome::new(200, is_replay), "{path}");
-            }
-        }
+        json(&app, "/subject", r#""null""#).await.assert_fresh(200);
+        json(&app, "/subject", r#""null""#)
+            .await
+            .assert_replayed(200);
     }
 }
 
@@ -373,4 +370,16 @@ async fn the_option_retention_replaces_the_week() {
     json(&app, "/7", "").await.assert_replayed(200);
     tokio::time::advance(Duration::from_hours(2)).await;
     json(&app, "/7", "").await.assert_fresh(200);
+}
+
+#[tokio::test]
+async fn an_id_that_stands_for_a_missing_value_is_rejected() {
+    let app = app(Caller::shared());
+    for id in super::key::PLACEHOLDERS {
+        for path in ["/webhook", "/untyped"] {
+            let reply = json(&app, path, &format!(r#"{{"id":"{id}","sender":"a"}}"#)).await;
+            assert_eq!(reply.outcome(), Fresh(400), "{path}: {id}");
+            assert!(reply.text().contains("the client has a bug"));
+        }
+    }
 }
