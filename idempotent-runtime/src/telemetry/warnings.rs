@@ -23,6 +23,7 @@ pub(crate) struct HandlerId {
 pub(crate) enum Warning {
     ErrorWithoutStatus,
     ServerErrorCommitted,
+    RedirectRolledBack,
     SubjectIgnored,
     ArgumentKeyMissing,
     /// The reason is a clause, such as "the idempotency key is blank".
@@ -49,6 +50,12 @@ impl fmt::Display for Warning {
                 "a transaction is committed although its handler has returned a 5xx, because the \
                  verdict is `Verdict::Store`. This can commit half of its writes: return \
                  `Verdict::Release` for errors, also from a function `verdict`",
+            ),
+            Self::RedirectRolledBack => f.write_str(
+                "a transaction is rolled back, because its handler has returned a redirect without \
+                 a verdict. The client may take that for a success: to commit, return \
+                 `(Verdict::Store, redirect)`. If the rollback is intended, return \
+                 `(Verdict::Release, redirect)`",
             ),
             Self::SubjectIgnored => f.write_str(
                 "a request has a `Subject`, but the `Caller` of the runtime ignores it. Users with \

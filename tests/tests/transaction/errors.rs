@@ -5,6 +5,7 @@ use axum::{
     body::Body,
     extract::Request,
     http::{StatusCode, response::Parts},
+    response::{IntoResponse as _, Redirect, Response},
     routing::{MethodRouter, post},
 };
 use idempotent_runtime::{Tx, Verdict, idempotent};
@@ -12,7 +13,7 @@ use idempotent_tests::{
     http::{Outcome, keyed, send},
     log::Log,
 };
-use sqlx::Sqlite;
+use sqlx::{Postgres, Sqlite};
 
 use crate::order_service::OrderService;
 
@@ -103,4 +104,44 @@ async fn a_commit_after_a_server_error_is_logged_once() {
             assert_eq!(effects.warnings, warnings, "{effects:?}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_redirect_that_rolls_back_without_a_verdict_is_logged_once() {
+    #[idempotent(transaction)]
+    async fn submit(Extension(verdict): Extension<Option<Verdict>>, tx: Tx<Sqlite>) -> Response {
+        insert(tx).await;
+        (verdict, Redirect::to("/thanks")).into_response()
+    }
+    for (verdict, has_key, rows, warnings) in [
+        (None, true, 0, 1),
+        (None, false, 0, 1),
+        (Some(Verdict::Release), true, 0, 0),
+        (Some(Verdict::Store), true, 1, 0),
+    ] {
+        let route = post(submit).layer(Extension(verdict));
+        let effects = send_twice(route, has_key, "a redirect without a verdict").await;
+        assert_eq!(
+            (effects.rows, effects.warnings),
+            (rows, warnings),
+            "{verdict:?}"
+        );
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_log_of_a_stored_error_that_cannot_commit_names_the_cure() {
+    #[idempotent(transaction, verdict = always_store)]
+    async fn conflict(mut tx: Tx<Postgres>) -> StatusCode {
+        let insert = sqlx::query("INSERT INTO orders VALUES (NULL)");
+        insert.execute(&mut *tx).await.unwrap_err();
+        StatusCode::CONFLICT
+    }
+    let service = OrderService::postgres().await;
+    let runtime = Extension(service.runtime.clone());
+    let app = Router::new().route("/", post(conflict)).layer(runtime);
+    let (log, _guard) = Log::begin();
+    send(&app, keyed("/", "k", "")).await.assert_fresh(500);
+    assert!(log.with("`Verdict::Store`")[0].contains("`tx.savepoint()`"));
 }
