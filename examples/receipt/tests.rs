@@ -437,8 +437,9 @@ impl Workflow for Payout {
     async fn run(self, pool: &MySqlPool, steps: &mut Steps) -> Result<Self::Response, BoxError> {
         // The table of receipts remembers the key of the step for this long.
         let safety = CallSafety::KeyValidFor(receipt::RETENTION);
+        let written = (self.user, &self.transfer);
         let outcome = steps
-            .call("book", &self, safety, |key| self.book(pool, key))
+            .call("book", &written, safety, |key| self.book(pool, key))
             .await?;
         Ok(Json(outcome))
     }
@@ -450,7 +451,7 @@ impl Payout {
         pool: &MySqlPool,
         key: String,
     ) -> Result<Result<Booking, Rejection>, BoxError> {
-        let receipt = Receipt::new("payout", "workflow", &key, self)?;
+        let receipt = Receipt::new("payout", "workflow", &key, &(self.user, &self.transfer))?;
         receipt
             .write_once(pool, async |connection| {
                 let outcome = bank::move_money(connection, self.user, &self.transfer).await?;

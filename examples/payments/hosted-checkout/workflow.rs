@@ -114,8 +114,9 @@ impl Checkout {
 
     /// Returns false if the warehouse refuses the order, or an operator has cancelled it.
     async fn ship(&self, shop: &Shop, steps: &mut Steps) -> Result<bool, StepError> {
+        let parcel = (self.order, self.customer, &self.item);
         let shipment = steps
-            .call("ship", self, WAREHOUSE_KEYS, |key| {
+            .call("ship", &parcel, WAREHOUSE_KEYS, |key| {
                 shop.warehouse
                     .ship(key, self.order, self.customer, &self.item)
             })

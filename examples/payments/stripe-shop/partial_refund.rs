@@ -47,7 +47,10 @@ impl Workflow for PartialRefund {
     type Response = StatusCode;
 
     async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<StatusCode, BoxError> {
-        let taken = steps.transaction("take-amount", &self, async |tx| self.take_amount(tx).await);
+        let written = (self.order, self.cents);
+        let taken = steps.transaction("take-amount", &written, async |tx| {
+            self.take_amount(tx).await
+        });
         let Some(intent) = taken.await? else {
             return Ok(StatusCode::UNPROCESSABLE_ENTITY);
         };
@@ -75,7 +78,7 @@ impl Workflow for PartialRefund {
         }
 
         steps
-            .transaction("record", &self, async |tx| self.record(tx).await)
+            .transaction("record", &written, async |tx| self.record(tx).await)
             .await?;
         Ok(StatusCode::CREATED)
     }

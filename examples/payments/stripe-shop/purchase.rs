@@ -46,7 +46,7 @@ impl Workflow for Purchase {
 
         let Some(intent) = payment::collect(shop, steps, order, &self.payment_method).await? else {
             steps
-                .transaction("restock", &order, async |tx| order.end_unpaid(tx).await)
+                .transaction("restock", &order.id, async |tx| order.end_unpaid(tx).await)
                 .await?;
             return Ok(response(StatusCode::PAYMENT_REQUIRED, order, "unpaid"));
         };
@@ -113,7 +113,9 @@ async fn refund(
             .await?;
     }
     steps
-        .transaction("restock", &order, async |tx| order.end_refunded(tx).await)
+        .transaction("restock", &(order.id, order.cents), async |tx| {
+            order.end_refunded(tx).await
+        })
         .await?;
     Ok(response(StatusCode::GONE, order, "refunded"))
 }

@@ -277,7 +277,8 @@ impl<W: Workflow, E: IntoResponse> IntoWorkflow for Result<W, E> {
 /// `HashSet`.
 ///
 /// A new field in the type of an input changes its digest, so it is a
-/// [change of the workflow](Workflow#changes).
+/// [change of the workflow](Workflow#changes). So pass the values that the step sends or writes, such
+/// as `&(self.order, self.cents)`, and not the whole workflow or a whole row.
 pub struct Steps {
     request: Arc<Request>,
     attempt: Arc<Attempt>,

@@ -340,10 +340,12 @@ impl<'a> CurrentStep<'a> {
             "ran it with a different input".to_owned()
         };
         let message = format!(
-            "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll \
-             back a deployment that has changed the steps without a new `NAME`. Read what can \
-             change in `steps.value`. Loop over a `BTreeMap`, or a `Vec` with a fixed order, \
-             because a `HashMap` or a `HashSet` has another order in each attempt"
+            "did not run, because this attempt has diverged: an earlier attempt {difference}. If a \
+             deployment has changed the steps or their inputs without a new `NAME`, run both \
+             versions until their journals have ended. Read what can change in `steps.value`. Loop \
+             over a `BTreeMap`, or a `Vec` with a fixed order, because a `HashMap` or a `HashSet` \
+             has another order in each attempt. For the same reason, replace a `HashSet` in an \
+             input with a `BTreeSet`"
         );
         self.error(StepErrorKind::Diverged, &message)
     }

@@ -33,35 +33,39 @@ impl Steps {
     /// # Errors
     ///
     /// Same as [`call`](Self::call), but a value is never in doubt.
-    pub async fn value<T, E, Fut>(
-        &mut self,
+    pub fn value<'a, T, E, Fut, I, R>(
+        &'a mut self,
         name: &str,
-        input: &(impl Serialize + ?Sized),
-        read: impl FnOnce() -> Fut,
-    ) -> Result<T, StepError>
+        input: &I,
+        read: R,
+    ) -> impl Future<Output = Result<T, StepError>> + use<'a, T, E, Fut, I, R>
     where
         T: Serialize + DeserializeOwned,
         E: Into<BoxError>,
         Fut: Future<Output = Result<T, E>>,
+        I: Serialize + ?Sized,
+        R: FnOnce() -> Fut,
     {
         let requested = RequestedStep::new(StepKind::Value, name, input);
-        let mut step = CurrentStep::begin(self, requested)?;
-        if step.is_replay {
-            return step.end_with_result();
+        async move {
+            let mut step = CurrentStep::begin(self, requested)?;
+            if step.is_replay {
+                return step.end_with_result();
+            }
+            let span = step.span.handle();
+            let value = span.in_scope(read).instrument(span).await;
+            value
+                .map_err(|error| step.failed(error))
+                .and_then(|value| step.set_result(&value))?;
+            step.read_result::<T>()?;
+            if step.is_journal_stored() {
+                step.notify(Point::ValueRead);
+                step.write().await?;
+            } else {
+                // The value is written together with the first effect.
+                step.steps.journal.content.steps.push(step.step.clone());
+            }
+            step.end_with_result()
         }
-        let span = step.span.handle();
-        let value = span.in_scope(read).instrument(span).await;
-        value
-            .map_err(|error| step.failed(error))
-            .and_then(|value| step.set_result(&value))?;
-        step.read_result::<T>()?;
-        if step.is_journal_stored() {
-            step.notify(Point::ValueRead);
-            step.write().await?;
-        } else {
-            // The value is written together with the first effect.
-            step.steps.journal.content.steps.push(step.step.clone());
-        }
-        step.end_with_result()
     }
 }

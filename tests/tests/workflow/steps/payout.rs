@@ -50,15 +50,17 @@ impl Workflow for Payout {
             let request = bank.http.post(&bank.url).json(&body);
             let response = request.send().await?;
             if let Err(error) = response.error_for_status_ref() {
-                // The error has only the status, and `or_result` drops it.
+                // `or_result` drops the error, so only the log keeps the answer.
+                let status = response.status();
                 let reason = response.text().await.unwrap_or_default();
-                tracing::warn!(key, ?reason, "the bank has answered with an error");
+                tracing::warn!(key, %status, ?reason, "the bank has answered with an error");
                 return Err(error);
             }
             response.json::<Wire>().await.map(Some)
         };
+        let input = (self.user, self.cents);
         let wire = steps
-            .call("wire", &self, CallSafety::AtMostOnce, send)
+            .call("wire", &input, CallSafety::AtMostOnce, send)
             // The bank has refused this payout for good, so the call ends with a result.
             .no_effect_if(|error| has_status(error, &[400, 422]))
             .or_result(None)
@@ -146,10 +148,11 @@ async fn a_payout_is_sent_again_only_if_the_bank_has_wired_nothing() {
 }
 
 #[tokio::test]
-async fn the_reason_of_a_refusal_is_logged() {
+async fn the_status_and_the_reason_of_a_refusal_are_logged() {
     let (log, _guard) = Log::begin();
     statuses_if_the_bank_answers(&[400]).await;
-    assert_eq!(log.with("reference is too long").len(), 1);
+    let [line] = log.with("reference is too long").try_into().unwrap();
+    assert!(line.contains("400 Bad Request"), "{line}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,6 +32,7 @@ databases! {
     also encrypted:
     lines_in_another_order_are_not_booked_twice,
     a_transaction_does_not_continue_with_a_changed_row,
+    a_step_outlives_its_temporary_name_and_input,
 }
 
 /// A seller, and what the shop owes her.
@@ -101,6 +102,7 @@ pub(crate) async fn a_result_does_not_go_to_another_item(shop: Shop) {
         assert_eq!(shop.provider.effects(&order), "charge 5, ann 10, bob 900");
     }
     assert_eq!(log.with("Loop over a `BTreeMap`, or a `Vec`").len(), 3);
+    assert_eq!(log.with("a `HashSet` in an input").len(), 3);
 }
 
 pub(crate) async fn a_read_does_not_continue_with_a_changed_row(shop: Shop) {
@@ -218,4 +220,27 @@ async fn a_crash_test_reports_a_changing_order_and_passes_a_sorted_one() {
 
     let sorted = |debts| BTreeMap::from(debts).into_iter().collect();
     crash_payouts(sorted).await.unwrap();
+}
+
+async fn a_step_outlives_its_temporary_name_and_input<DB: Backend>(database: Database<DB>) {
+    let replica = database.shop().replica_with(async |attempt| {
+        let Attempt {
+            steps,
+            order,
+            amount,
+            ..
+        } = attempt;
+        let read = async || Ok::<_, Infallible>(201);
+        let step = steps.value(&format!("read-{amount}"), &(&order.number, amount), read);
+        let status = step.await?;
+        let step = steps.transaction(
+            &format!("book-{amount}"),
+            &(&order.number, amount),
+            async |tx| insert_event::<DB>(tx, "booked").await,
+        );
+        step.await?;
+        Ok(status)
+    });
+    assert_eq!(replica.pay("a").await, "201");
+    assert_eq!(database.events().await, "booked");
 }

@@ -249,3 +249,32 @@ async fn journals_in_an_unknown_format_hold_up_no_other_journal() {
     assert_nothing_is_held_up(&shop).await;
     assert_eq!(shop.provider.calls("ship"), 300 + 2);
 }
+
+/// The runbook's way out of a divergence.
+#[tokio::test(start_paused = true)]
+async fn one_replica_of_each_version_finishes_the_journals_of_both() {
+    let old = Shop::leased();
+    let new = old.with_script(async |attempt| {
+        ship_or_refund(Attempt {
+            amount: 6,
+            ..attempt
+        })
+        .await
+    });
+    let old_orders = old.front().abandon("old-", 5).await;
+    let new_orders = new.front().abandon("new-", 5).await;
+
+    let rolled_back = old.worker();
+    rolled_back.failed_with("new-0", "run both versions").await;
+    sleep(Duration::from_millis(50)).await;
+    let _kept = new.worker();
+    for (orders, effects) in [
+        (old_orders, CHARGED_AND_SHIPPED),
+        (new_orders, "charge 6, ship 6"),
+    ] {
+        for order in orders {
+            assert_eq!(rolled_back.finished(&order).await, SHIPPED);
+            assert_eq!(old.provider.effects(&order), effects);
+        }
+    }
+}
