@@ -141,6 +141,17 @@ async fn the_error_of_a_store_has_the_error_of_sqlx_as_source() {
 }
 
 #[tokio::test]
+async fn only_a_well_known_parameter_is_named_in_the_error() {
+    for (name, is_named) in [("channel_binding", true), ("hunter2", false)] {
+        let url = format!("postgresql://ann:pw@127.0.0.1:1/shop?sslmode=require&{name}=require");
+        let error = PostgresStore::connect(&url, "tests").await.unwrap_err();
+        let error = format!("{error:#}");
+        assert_eq!(error.contains(name), is_named, "{error}");
+        assert_eq!(error.contains("remove it"), is_named, "{error}");
+    }
+}
+
+#[tokio::test]
 async fn an_unknown_parameter_of_the_url_is_rejected() {
     for parameter in [
         "ssl_mode=verify-full",

@@ -283,7 +283,8 @@ fn earlier_call_in_doubt(connection_error: Error) -> Error {
     let message = "the client cannot connect, but an earlier call with this request may have taken \
         effect: use the same key if you send it again";
     let error = error::Error::new(ErrorKind::EarlierCallInDoubt, message);
-    Error::middleware(error.with_source(connection_error))
+    // The URL may contain a secret, and the caller's `without_url` cannot reach a source.
+    Error::middleware(error.with_source(connection_error.without_url()))
 }
 
 /// Returns the key in the header `name`.

@@ -33,6 +33,11 @@ fn assert_earlier_call_in_doubt(error: &Error) {
         Error::Reqwest(_) => None,
     };
     assert_eq!(kind, Some(ErrorKind::EarlierCallInDoubt), "{error:?}");
+    let logged = format!("{error:#} {error:?}");
+    assert!(
+        !logged.contains("http://"),
+        "a URL may have a secret: {logged}"
+    );
 }
 
 #[tokio::test]

@@ -25,7 +25,10 @@ use super::{
     timeout::TIMEOUT,
     values::Columns,
 };
-use crate::{error::Error, server_url::has_unencoded_password};
+use crate::{
+    error::{Error, ErrorKind},
+    server_url::has_unencoded_password,
+};
 
 impl SqlDatabase for Postgres {}
 
@@ -38,12 +41,7 @@ impl Driver for Postgres {
     const MAX_PURGED_ROWS: u32 = 5000;
 
     async fn open_pool(url: &str) -> Result<PgPool, Error> {
-        const EXAMPLE: &str = "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full";
-        let is_valid = has_known_parameters(url) && !has_unencoded_password(url);
-        let options = is_valid.then(|| database_url::parse::<Self>(url));
-        let options = options
-            .flatten()
-            .ok_or_else(|| database_url::malformed(EXAMPLE))?;
+        let options = parse_url(url)?;
         // sqlx uses the provider of its feature. Only for `verify-ca` it asks for that of the process.
         #[cfg(feature = "_postgres-rustls")]
         if let PgSslMode::VerifyCa = options.get_ssl_mode() {
@@ -79,15 +77,45 @@ async fn warn_of_plaintext(options: &PgConnectOptions) {
     }
 }
 
+fn parse_url(url: &str) -> Result<PgConnectOptions, Error> {
+    const EXAMPLE: &str = "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full";
+    let malformed = || database_url::malformed(EXAMPLE);
+    let parsed = Url::parse(url)
+        .ok()
+        .filter(|_| !has_unencoded_password(url));
+    for (name, _) in parsed.ok_or_else(malformed)?.query_pairs() {
+        if !is_supported(&name) {
+            return Err(explain_parameter(&name).unwrap_or_else(malformed));
+        }
+    }
+    database_url::parse::<Postgres>(url).ok_or_else(malformed)
+}
+
 /// `sqlx` ignores an unknown parameter, and logs its value. So `ssl_mode` instead of `sslmode`
 /// would connect without TLS, and the log would get an `sslpassword`.
-fn has_known_parameters(url: &str) -> bool {
+fn is_supported(name: &str) -> bool {
     const KNOWN: &str = "application_name dbname host hostaddr options password port ssl-ca \
         ssl-cert ssl-key ssl-mode ssl-root-cert sslcert sslkey sslmode sslrootcert \
         statement-cache-capacity user";
-    let is_known = |name: &str| {
-        KNOWN.split(' ').any(|known| known == name)
-            || (name.starts_with("options[") && name.ends_with(']'))
+    KNOWN.split(' ').any(|known| known == name)
+        || (name.starts_with("options[") && name.ends_with(']'))
+}
+
+/// The error for a well-known parameter of other drivers. Any other name may be a part of a password,
+/// so no error quotes it.
+fn explain_parameter(name: &str) -> Option<Error> {
+    let cure = match name {
+        "channel_binding" | "gssencmode" | "ssl" | "sslnegotiation" => {
+            "remove it, and verify the server with `sslmode=verify-full`"
+        }
+        "schema" | "currentSchema" => "replace it with `options[search_path]`",
+        "target_session_attrs" => "remove it, and name only the primary",
+        "connect_timeout" | "connection_limit" | "pgbouncer" | "pool_timeout" => "remove it",
+        _ => return None,
     };
-    Url::parse(url).is_ok_and(|url| url.query_pairs().all(|(name, _)| is_known(&name)))
+    let message = format!(
+        "the URL of the idempotency store has the parameter `{name}`, which sqlx does not support: \
+         {cure}"
+    );
+    Some(Error::new(ErrorKind::Configuration, message))
 }
