@@ -214,9 +214,9 @@ impl Middleware for Retry {
         let timeout = request.timeout().copied().unwrap_or(self.timeout);
         let start = clock::now();
         let mut attempts = 0;
-        // The last attempt of this call that may have taken effect.
-        let mut in_doubt: Option<HttpAttempt> = None;
-        loop {
+        // The latest retried attempt that may have taken effect.
+        let mut in_doubt = None;
+        let last = loop {
             attempts += 1;
             let mut copy = copy(&request).map_err(Error::middleware)?;
             let time_left = self.deadline.saturating_sub(start.elapsed());
@@ -235,45 +235,41 @@ impl Middleware for Retry {
             let response = next.clone().run(copy, extensions);
             let attempt = HttpAttempt::of(response, context).await;
             let is_lost = attempt.is_lost(request.url());
-            let leaves_doubt = attempt.may_have_taken_effect(request.url());
-            earlier.lock().is_in_doubt |= leaves_doubt;
+            earlier.lock().is_in_doubt |= attempt.may_have_taken_effect(request.url());
             earlier.lock().lost_at = if is_lost { Some(clock::now()) } else { lost_at };
 
             let backoff = self.next_backoff(attempts, &attempt);
             let time_needed = start.elapsed().saturating_add(backoff);
             let is_over = attempts >= self.attempts || time_needed >= self.deadline;
-            if attempt.decision == RetryDecision::Retry && !is_over {
-                log_retry(&request, key_end, &attempt, attempts, backoff);
-                if leaves_doubt {
-                    in_doubt = Some(attempt.without_unread_body());
-                }
-                sleep(backoff).await;
-                continue;
+            if attempt.decision != RetryDecision::Retry || is_over {
+                break attempt;
             }
+            log_retry(&request, key_end, &attempt, attempts, backoff);
+            if attempt.may_have_taken_effect(request.url()) {
+                in_doubt = Some(attempt.without_unread_body());
+            }
+            sleep(backoff).await;
+        };
 
-            // A request without a key, such as a GET, has no effect.
-            let may_have_effect = key.is_some() && earlier.lock().leave_doubt();
-            let gives_up = attempt.decision == RetryDecision::Retry || attempt.is_error();
-            if gives_up {
-                log_end(&request, key_end, &attempt, attempts, may_have_effect);
-            }
-            if attempt.is_final_success() {
-                id.finish(extensions);
-            }
-            let is_stopped = attempt.is_timeout() && start.elapsed() >= self.deadline;
-            let reported = match in_doubt {
-                // The last attempt would say that nothing has happened.
-                Some(in_doubt) if gives_up && may_have_effect && !leaves_doubt => in_doubt,
-                // A 5xx says more than the timeout that our own deadline has caused.
-                Some(in_doubt) if is_stopped && in_doubt.is_server_error() => in_doubt,
-                _ => attempt,
-            };
-            return match reported.finish(attempts, &self.replay_header) {
-                Err(error) if error.is_connect() && may_have_effect => {
-                    Err(earlier_call_in_doubt(error))
-                }
-                result => result,
-            };
+        // A request without a key, such as a GET, has no effect.
+        let must_keep_key = key.is_some() && earlier.lock().leave_doubt();
+        let gives_up = last.decision == RetryDecision::Retry || last.is_error();
+        if gives_up {
+            log_end(&request, key_end, &last, attempts, must_keep_key);
+        }
+        if last.is_final_success() {
+            id.finish(extensions);
+        }
+        // The last attempt alone would say that nothing has happened.
+        let is_misleading = gives_up && must_keep_key && !last.may_have_taken_effect(request.url());
+        // A 5xx says more than the timeout that our own deadline has caused.
+        let is_stopped = last.is_timeout() && start.elapsed() >= self.deadline;
+        let reported = in_doubt
+            .filter(|attempt| is_misleading || (is_stopped && attempt.is_server_error()))
+            .unwrap_or(last);
+        match reported.finish(attempts, &self.replay_header) {
+            Err(error) if error.is_connect() && must_keep_key => Err(earlier_call_in_doubt(error)),
+            result => result,
         }
     }
 }
@@ -339,7 +335,7 @@ fn log_end(
     key: Option<&str>,
     attempt: &HttpAttempt,
     attempts: u32,
-    may_have_effect: bool,
+    must_keep_key: bool,
 ) {
     let method = request.method();
     let host = request.url().host_str();
@@ -348,7 +344,7 @@ fn log_end(
         RetryDecision::Retry => "the deadline or the maximum number of attempts is reached",
         _ => "the error is final",
     };
-    let effect = if may_have_effect {
+    let effect = if must_keep_key {
         ": the request may have taken effect, so use the same key if you send it again"
     } else {
         ""
