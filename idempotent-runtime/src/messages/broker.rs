@@ -26,9 +26,9 @@ use crate::{
 pub(super) const EVENTS: &str = "events";
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The shortest and the longest backoff before a lost connection is opened again.
+/// The shortest and the longest backoff before the broker is tried again.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(500);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// A consumer ends when the broker has rejected its start this many times. One rejection can be
 /// a race with another replica that creates the same things.
 const MAX_REJECTIONS: u32 = 2;
@@ -50,7 +50,7 @@ const ATTEMPTS: &str = "x-idempotent-attempts";
 /// for it.
 const UNHANDLED_MS: &str = "x-idempotent-unhandled-ms";
 /// This header says why a message is a dead letter.
-const REASON: &str = "x-idempotent-reason";
+pub(super) const REASON: &str = "x-idempotent-reason";
 
 /// Whether later messages may overtake a message that is being handled, or that has failed.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,18 +9,26 @@ use std::{
     time::Duration,
 };
 
-use async_nats::jetstream::{AckKind, Message as Delivery, consumer::PullConsumer};
+use async_nats::jetstream::{
+    AckKind, Message as Delivery,
+    consumer::{Info, PullConsumer},
+};
 use futures_util::{StreamExt as _, future::try_join_all};
-use tokio::{select, sync::Semaphore, time::sleep};
+use tokio::{
+    select,
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     check::PULL_EXPIRY,
     connection::Connection,
-    message::Received,
+    message::{Received, removal_advice},
     options::NatsOptions,
     publisher::send,
     topology::{Position, Subscription, check_name, declare_failure_streams},
+    unreadable::UnreadableSearch,
 };
 use crate::{
     clock,
@@ -40,8 +48,10 @@ use crate::{
 
 /// Without an answer after this time, the connection or the durable consumer is gone.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6);
-const MALFORMED_HEADER_ADVICE: &str =
-    "If this repeats, look for a message with a malformed header, and delete it from the stream";
+/// The client reconnects by itself, but never ends a pull. So a pull looks for that at this interval.
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The search for unreadable messages holds up the other messages for at most this time.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A subscription to NATS JetStream whose messages a [`Consumer`] handles. Needs NATS 2.9.10 or
 /// later.
@@ -100,11 +110,14 @@ const MALFORMED_HEADER_ADVICE: &str =
 /// * **NATS does not store the retry or the dead letter,** for example because the additional
 ///   headers make it too large: the process logs an error and does not acknowledge the message. So
 ///   NATS delivers it again after the `ack_wait`. After 20 deliveries its handler no longer runs,
-///   and the message stays in its stream until there is room for the dead letter. So keep events a
-///   few KiB below the `max_payload` of the server.
-/// * **A header is malformed,** for example not UTF-8, or a status line: the client cannot read
-///   the message, so it cannot become a dead letter. After each `ack_wait`, it interrupts the
-///   consumer for several seconds and causes a warning. Delete it from the stream.
+///   and the message stays in its stream until there is room for the dead letter. With
+///   [`in_order`](Self::in_order), it blocks all later messages. So let other producers stay 8 KiB
+///   below the `max_payload` of the server, as a [`NatsPublisher`](super::NatsPublisher) does.
+/// * **A header is malformed,** for example by a line break or because it is not UTF-8: the client
+///   cannot read the message, and loses its connection for about a second. The rest of that batch
+///   comes again after the `ack_wait`. The message becomes a dead letter without an id, which has
+///   the original headers in `x-idempotent-raw-headers`, as Base64. Do not move it back, but publish
+///   it again with correct headers.
 pub struct Nats {
     connection: Connection,
     name: String,
@@ -330,10 +343,18 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         let subscriber = format!("the NATS consumer `{name}` of `{filter}`");
         let mut attempts = Attempts::default();
         let mut newest = None;
+        let prefix = subscription.prefix.as_deref().unwrap_or_default();
+        let mut search = UnreadableSearch::new(&self.nats.connection, name, prefix);
         loop {
             let begun = clock::now();
             let Err(failure) = self
-                .consume(subscription, &permits, &mut attempts, &mut newest)
+                .consume(
+                    subscription,
+                    &permits,
+                    &mut attempts,
+                    &mut newest,
+                    &mut search,
+                )
                 .await;
             let connection = &self.nats.connection;
             let failure = match connection.denial() {
@@ -352,6 +373,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         permits: &Arc<Semaphore>,
         attempts: &mut Attempts,
         newest: &mut Option<Position>,
+        search: &mut UnreadableSearch<'_>,
     ) -> Result<Infallible, Failure> {
         let name = &self.nats.name;
         let filter = &subscription.filter;
@@ -360,10 +382,15 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         let durable = subscription
             .declare(&jetstream, self.nats.ack_wait, newest)
             .await?;
+        if attempts.failures > 0 && self.end_unreadable(search, durable.cached_info()).await {
+            // NATS was not at fault, so the backoff does not grow.
+            attempts.failures = 1;
+        }
         tracing::info!("the consumer `{name}` of this process handles the messages of `{filter}`");
         let statistics = jetstream.client().statistics();
         let begun = clock::now();
         let connects = statistics.connects.load(Relaxed);
+        let is_interrupted = || statistics.connects.load(Relaxed) != connects;
         let config = &durable.cached_info().config;
         let max_batch = usize::try_from(config.max_batch)
             .ok()
@@ -382,21 +409,50 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             };
             let remember = |position| {
                 // After a new connection, the stream may have lost messages. `declare` checks that.
-                if statistics.connects.load(Relaxed) == connects {
+                if !is_interrupted() {
                     *newest = Some(position).max(*newest);
                 }
             };
             let prefix = subscription.prefix.as_deref();
             let pull = pin!(self.pull(&durable, prefix, permits, count, remember));
-            let pulled = clock::suspend_aware_timeout(PULL_TIMEOUT, pull).await;
-            if statistics.connects.load(Relaxed) != connects {
+            let interrupted = async {
+                while !is_interrupted() {
+                    sleep(RECONNECT_POLL_INTERVAL).await;
+                }
+            };
+            let pulled = select! {
+                biased;
+                pulled = clock::suspend_aware_timeout(PULL_TIMEOUT, pull) => pulled,
+                () = interrupted => None,
+            };
+            if is_interrupted() {
                 return Err(
-                    format!("the connection was interrupted. {MALFORMED_HEADER_ADVICE}").into(),
+                    "the connection was interrupted, perhaps by an unreadable message".into(),
                 );
             }
             pulled.ok_or("NATS has not answered a pull request")??;
             attempts.has_started = true;
         }
+    }
+
+    /// Returns true if an unreadable message has become a dead letter.
+    async fn end_unreadable(&self, search: &mut UnreadableSearch<'_>, durable: &Info) -> bool {
+        if durable.num_ack_pending == 0 {
+            return false;
+        }
+        let reason = match timeout(SEARCH_TIMEOUT, search.run(durable)).await {
+            Ok(Ok(has_ended)) => return has_ended,
+            Ok(Err(failure)) => failure.to_string(),
+            Err(_) => format!("it has taken {SEARCH_TIMEOUT:?}"),
+        };
+        tracing::warn!(
+            task = "consumer",
+            "the search for unreadable messages in the stream `{}` continues after the next \
+             interruption: {}",
+            durable.stream_name,
+            self.nats.connection.denial().unwrap_or(reason)
+        );
+        false
     }
 
     /// Requests `count` messages, and starts a task for each. Each needs a free permit. Further
@@ -446,7 +502,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         // The client takes a status in the headers of a message for the end of the batch, and drops
         // the messages behind it. NATS itself ends an incomplete batch only when it expires.
         if missing > 0 && begun.elapsed() < expiry * 99 / 100 {
-            return Err(format!("a batch has ended early. {MALFORMED_HEADER_ADVICE}").into());
+            return Err("a batch has ended early, perhaps at an unreadable message".into());
         }
         Ok(())
     }
@@ -465,11 +521,15 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             }
             Err(error) => {
                 self.dispatcher.errors.increment(1);
+                let advice = delivery
+                    .info()
+                    .map(|info| removal_advice(info.stream, info.stream_sequence));
                 tracing::error!(
                     task = "consumer",
                     "the {message} has failed ({}), and is delivered again because NATS has not \
-                     stored its retry or dead letter: {error}",
-                    failed.failure
+                     stored its retry or dead letter: {error}. {}",
+                    failed.failure,
+                    advice.unwrap_or_default()
                 );
             }
         }
@@ -512,7 +572,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             // Somebody may have deleted the stream. The next delivery needs it.
             drop(declare_failure_streams(&jetstream, name).await);
         }
-        stored
+        stored.map(drop)
     }
 
     /// Waits until NATS has received the answer, so that a shutdown does not lose it. If the answer

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use async_nats::{HeaderMap, HeaderName, HeaderValue, header::NATS_MESSAGE_ID, jetstream};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use super::topology::{dead_letter_subject, is_subject, retry_subject};
 use crate::messages::{
-    broker::{FailedDelivery, HEADER_PREFIX, restore_counts},
+    broker::{FailedDelivery, HEADER_PREFIX, REASON, restore_counts},
     message::Message,
-    outcome::Failure,
+    outcome::{Failure, Outcome},
     raw_message::{FindId, RawMessage},
 };
 
@@ -22,6 +23,13 @@ const EVENT_TYPE: &str = "x-idempotent-event-type";
 const SUBJECT: &str = "x-idempotent-subject";
 /// This header says for how many milliseconds a copy must wait after its first delivery.
 const BACKOFF_MS: &str = "x-idempotent-backoff-ms";
+/// The dead letter of an unreadable message has the original headers in this one, as Base64.
+const RAW_HEADERS: &str = "x-idempotent-raw-headers";
+
+/// JetStream stores no message whose headers are larger.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// A new event leaves this room for the headers of its copies. A reason alone can have 4,000 bytes.
+const RESERVED_BYTES: usize = 8 << 10;
 
 /// A message in the form in which it is sent to NATS.
 pub(super) struct Publishing {
@@ -69,6 +77,73 @@ impl Publishing {
             body: message.body.clone(),
         })
     }
+
+    /// Fails if NATS could not store a retry or a dead letter of this event.
+    pub(super) fn check_room(&self, max_payload: usize) -> Outcome {
+        let mut header_bytes = "NATS/1.0\r\n\r\n".len();
+        for (name, values) in self.headers.iter() {
+            let name: &str = name.as_ref();
+            for value in values {
+                header_bytes += name.len() + value.as_str().len() + ": \r\n".len();
+            }
+        }
+        for (part, bytes, limit) in [
+            ("headers", header_bytes, MAX_HEADER_BYTES),
+            (
+                "headers and body",
+                header_bytes + self.body.len(),
+                max_payload,
+            ),
+        ] {
+            if bytes + RESERVED_BYTES > limit {
+                return Err(Failure::permanent(format!(
+                    "the message is too large for NATS: its {part} have {bytes} bytes, but must \
+                     stay {RESERVED_BYTES} below the limit of {limit}, so that a retry fits too. \
+                     Publish a reference to large data instead"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// The dead letter of the consumer `name` for a message that the client cannot read.
+    pub(super) fn unreadable(
+        name: &str,
+        stream: &str,
+        prefix: &str,
+        message: jetstream::stream::RawMessage,
+    ) -> Result<Self, Failure> {
+        let origin = format!("the message {} of the stream `{stream}`", message.sequence);
+        let mut headers = HeaderMap::new();
+        // Several replicas may find the message. The stream drops their duplicates by this header.
+        headers.insert(
+            NATS_MESSAGE_ID,
+            digest(&format!("{origin} {}", message.time)),
+        );
+        // If the dead letter is moved back, that header must not pass for its id.
+        headers.insert(ID, "");
+        headers.insert(
+            REASON,
+            format!("{origin} has a malformed header or subject"),
+        );
+        let subject = message.subject;
+        headers.insert(EVENT_TYPE, subject.strip_prefix(prefix).unwrap_or(&subject));
+        headers.insert(SUBJECT, subject);
+        headers.insert(RAW_HEADERS, message.headers.unwrap_or_default());
+        Ok(Self {
+            subject: dead_letter_subject(name),
+            headers,
+            body: BASE64_STANDARD.decode(message.payload)?.into(),
+        })
+    }
+}
+
+/// What an operator can do about a message whose copy is not stored.
+pub(super) fn removal_advice(stream: &str, sequence: u64) -> String {
+    format!(
+        "It is the message {sequence} of the stream `{stream}`. If you cannot make room for its \
+         copy, save it, and remove it for all consumers with `nats stream rmm {stream} {sequence}`"
+    )
 }
 
 /// The id by which a stream drops duplicates. It includes the type, so that one id on two types of

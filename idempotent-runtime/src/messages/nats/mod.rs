@@ -2,6 +2,7 @@
 //! to a stream, and the consumer pulls them from there. Each of them has its own `Connection`.
 
 mod consumer;
+mod unreadable;
 mod publisher;
 mod message;
 mod connection;

@@ -5,6 +5,7 @@ use std::{error::Error as _, time::Duration};
 use async_nats::jetstream::{
     self, Context, ErrorCode,
     context::{PublishError, PublishErrorKind},
+    publish::PublishAck,
 };
 use async_trait::async_trait;
 use futures_util::future::join_all;
@@ -45,11 +46,16 @@ use crate::{
 ///
 /// A message fails [permanently](Failure::Permanent) if NATS cannot carry it without changes:
 ///
-/// * It is larger than the server or the stream allows. The default of NATS is 1 MiB.
+/// * It leaves no room for the headers of a retry or a dead letter. It must stay 8 KiB below the
+///   server's `max_payload`, which is 1 MiB by default, and its headers must not exceed 56 KiB.
+/// * It is larger than its stream allows. If a stream has a lower limit, leave that room yourself.
 /// * Its event type contains whitespace, `*`, `>` or an empty word.
 /// * The name of a header is not ASCII, contains a space or a colon, or begins with `Nats-` or
 ///   `x-idempotent-`.
 /// * Its id or the value of a header contains a line break, or has whitespace around it.
+///
+/// Such an event stays in the outbox as a dead letter. Later events with its ordering key are
+/// published without it.
 #[derive(Debug)]
 pub struct NatsPublisher {
     connection: Connection,
@@ -114,9 +120,11 @@ impl Publisher for NatsPublisher {
         let mut jetstream = jetstream
             .map_err(|failure| Failure::outage(failure.to_string()).with_source_of(failure))?;
         jetstream.set_timeout(self.confirm_timeout);
+        let max_payload = jetstream.client().max_payload();
         let outcomes = messages.iter().map(|message| async {
             let event = Publishing::event(&self.prefix, message)?;
-            send(&self.connection, &jetstream, event).await
+            event.check_room(max_payload)?;
+            send(&self.connection, &jetstream, event).await.map(drop)
         });
         Ok(join_all(outcomes).await)
     }
@@ -127,7 +135,7 @@ pub(super) async fn send(
     connection: &Connection,
     jetstream: &Context,
     message: Publishing,
-) -> Outcome {
+) -> Result<PublishAck, Failure> {
     let Publishing {
         subject,
         headers,
@@ -140,7 +148,7 @@ pub(super) async fn send(
         Ok(confirmation) if confirmation.sequence == 0 => {
             return Err("NATS has not stored the first copy of the message yet".into());
         }
-        Ok(_) => return Ok(()),
+        Ok(confirmation) => return Ok(confirmation),
         Err(error) => error,
     };
     let failure = match error.kind() {

@@ -8,7 +8,7 @@ use idempotent_runtime::{
     messages::{Failure, Message, Nats, NatsOptions, NatsPublisher, Publisher as _},
 };
 use idempotent_tests::{log::Log, nats::NatsServer, tls::file, wait::eventually};
-use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::sleep};
+use tokio::time::sleep;
 
 use super::TestStream;
 use crate::{
@@ -77,7 +77,8 @@ async fn a_failed_message_that_is_too_large_to_copy_is_not_lost() {
     broker.publish("one", &body).await;
     payments.until_handled(1).await;
     running.end().await;
-    assert_eq!(log.with("too large for NATS").len(), 1);
+    let [error] = log.with("too large for NATS").try_into().unwrap();
+    assert!(error.contains("`nats stream rmm shop 1`"), "{error}");
 }
 
 #[tokio::test]
@@ -280,38 +281,6 @@ async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
     sleep(Duration::from_secs(1)).await;
     running.end().await;
     assert_eq!(payments.items().await, ["tea"]);
-}
-
-#[tokio::test]
-async fn an_unreadable_message_does_not_block_the_rest_of_its_batch() {
-    handle_the_message_after(b"NATS/1.0\r\na: \xff\r\n\r\n").await;
-}
-
-/// The client library takes this status for the end of the batch.
-#[tokio::test]
-async fn a_message_with_a_status_does_not_block_the_rest_of_its_batch() {
-    handle_the_message_after(b"NATS/1.0 408\r\n\r\n").await;
-}
-
-/// Stores a message with headers that the client library would not send, and then a valid message.
-async fn handle_the_message_after(headers: &[u8]) {
-    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
-    broker.bind("shop", ">", None).await;
-    let address = broker.url().strip_prefix("nats://").unwrap();
-    let mut producer = TcpStream::connect(address).await.unwrap();
-    let length = headers.len();
-    let start = format!("CONNECT {{\"headers\":true}}\r\nHPUB shop.paid {length} {length}\r\n");
-    let commands = [start.as_bytes(), headers, b"\r\n"].concat();
-    producer.write_all(&commands).await.unwrap();
-    eventually("the message is stored", async || {
-        broker.len("shop").await == Some(1)
-    })
-    .await;
-    broker.publish("one", &paid("tea")).await;
-    let consumer = payments.consumer("billing", settings(2)).await;
-    let running = Running::start(broker.source("billing"), consumer);
-    payments.until_handled(1).await;
-    running.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@ mod consume;
 mod formats;
 mod publish;
 mod setup;
+mod unreadable;
 mod stream;
 
 pub(crate) use self::stream::{TestStream, stream_name};

@@ -2,14 +2,16 @@
 
 use std::{future::pending, slice, time::Duration};
 
-use idempotent_runtime::messages::{Failure, Message, Outbox, Publisher as _, Relay};
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Failure, Inbox, Message, Outbox, Publisher as _, Relay,
+};
 use idempotent_tests::{sqlite::SqliteFile, wait::eventually};
 use tokio::select;
 
 use super::TestStream;
 use crate::{
-    broker::{Broker as _, is_temporary, new_message, publish},
-    payments::PAID,
+    broker::{Broker as _, Running, is_temporary, new_message, publish},
+    payments::{PAID, Paid, Payments, settings},
 };
 
 #[tokio::test]
@@ -53,7 +55,8 @@ async fn a_message_that_nats_cannot_carry_unchanged_fails_permanently() {
         new_message(PAID).header("a", "b\r\nNats-Rollup: all"),
         new_message(PAID).header("Nats-Msg-Id", "other"),
         new_message(PAID).header("x-idempotent-id", "other"),
-        new_message(PAID).header("large", "x".repeat(1 << 16)),
+        new_message(PAID).header("large", "x".repeat(56 << 10)),
+        Message::new("large", PAID, " ".repeat((1 << 20) - (8 << 10))),
     ] {
         let outcomes = publisher
             .publish(&[message, new_message(PAID)])
@@ -97,4 +100,29 @@ async fn a_missing_confirmation_delays_no_other_ordering_key() {
     }
     let stats = outbox.stats().await.unwrap();
     assert_eq!(stats.stuck, 0, "the first event still waits for NATS");
+}
+
+#[tokio::test]
+async fn the_largest_event_has_room_for_its_retries_and_its_dead_letter() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let inbox = Inbox::new(payments.pool.clone(), "billing").await.unwrap();
+    // This is the longest reason that a dead letter keeps.
+    let fail = async |_: Delivery<Paid>, _| Err(Failure::temporary("\u{1f375}".repeat(1000)));
+    let consumer = Consumer::new(inbox, settings(1)).unwrap().on(fail);
+    let running = Running::start(broker.source("billing"), consumer);
+    broker.until_consumed("billing").await;
+    let publisher = broker.publisher(broker.url(), Duration::MAX);
+    for message in [
+        Message::new("body", PAID, " ".repeat((1 << 20) - (8 << 10) - 130) + "{}"),
+        Message::new("header", PAID, "{}").header("large", "x".repeat((56 << 10) - 130)),
+    ] {
+        assert_eq!(
+            publisher.publish(slice::from_ref(&message)).await,
+            Ok(vec![Ok(())])
+        );
+        let dead = broker.dead_letter().await;
+        assert_eq!(dead.data, message.body);
+        assert_eq!(dead.headers["x-idempotent-attempts"], "4");
+    }
+    running.end().await;
 }
