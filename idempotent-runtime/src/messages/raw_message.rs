@@ -33,8 +33,8 @@ impl RawMessage<'_> {
     }
 
     /// Returns the first header with this name, which is case-sensitive. A number or a boolean is
-    /// returned as a string. Lists, tables and the headers of the broker, such as `Nats-*` and
-    /// `x-death`, are left out.
+    /// returned as a string. Lists, tables, strings that are not UTF-8, and the headers of the broker,
+    /// such as `Nats-*` and `x-death`, are left out.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         let (_, value) = self.headers.iter().find(|(other, _)| other == name)?;

@@ -34,12 +34,12 @@ use crate::{
     error::{self, Error},
     messages::{
         broker::{
-            Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order,
-            SUSPECT_DELIVERIES, check_inbox_name, log_start_error, warn_of_unbound_handlers,
+            Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_BACKOFF, MIN_BACKOFF,
+            Order, SUSPECT_DELIVERIES, check_inbox_name, log_start_error, warn_of_unbound_handlers,
         },
         consumer::Consumer,
-        message::MAX_NAME_LENGTH,
-        outcome::Failure,
+        message::{MAX_NAME_LENGTH, Message},
+        outcome::{Failure, Outcome},
         raw_message::{FindId, RawMessage},
     },
     store::SqlDatabase,
@@ -55,6 +55,10 @@ const STUCK_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_STUCK_SIZE: u32 = 64 << 20;
 /// In bytes. A smaller stuck message counts with this size, which limits their number.
 const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
+const UNREADABLE_MESSAGE: &str = "a message cannot be read, and has closed the connection. Probably a \
+    property such as `correlation_id` or `message_id`, or the name of a header, is not UTF-8: let its \
+    producer send text. A quorum queue makes it a dead letter after 20 deliveries. A classic queue \
+    stands still until you remove the message";
 
 /// A RabbitMQ queue whose messages a [`Consumer`] handles. Needs RabbitMQ 3.10 or later.
 ///
@@ -117,9 +121,9 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 /// * **The message crashes the process:** after 20 deliveries it becomes a dead letter. A message
 ///   that was delivered twice without an acknowledgement is handled alone, so the other messages
 ///   wait and do not become dead letters with it.
-/// * **The message closes the connection,** because its id is not UTF-8: after 20 deliveries
-///   RabbitMQ makes it a dead letter, without the header `x-idempotent-reason`. A classic queue
-///   delivers such a message again until somebody removes it.
+/// * **The message closes the connection,** because a property such as its id is not UTF-8: after 20
+///   deliveries RabbitMQ makes it a dead letter, without the header `x-idempotent-reason`. Until
+///   then, other messages wait for about ten seconds. A [classic queue](Self::classic) stands still.
 /// * **RabbitMQ is short of memory or disk:** it accepts no messages for the retry queues. Failed
 ///   messages wait in this process without an acknowledgement, and the consumer continues with the
 ///   other messages. It stops receiving when 1,000 failed messages or 64 MiB are waiting.
@@ -182,6 +186,9 @@ impl RabbitMq {
     /// from the exchange `events`. The first call removes all these default bindings, so
     /// [`run`](Self::run) warns if the type of a handler matches no routing key. If the exchange
     /// ignores keys, pass `#`.
+    ///
+    /// The event type of a message is its property `type` or its routing key. If both are empty, as
+    /// is usual on a fanout exchange, it is the name of the exchange that the producer has published to.
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
         self.bindings.push(Binding {
@@ -193,6 +200,11 @@ impl RabbitMq {
 
     /// Creates classic queues for messages and dead letters, instead of quorum queues. They are
     /// faster, but only one node of a cluster stores their messages.
+    ///
+    /// **One message can stop a classic queue.** If a property such as `correlation_id` is not UTF-8,
+    /// the client library closes the connection at each delivery, and the consumer logs a warning. A
+    /// classic queue counts no deliveries, so you must remove this message, for example in RabbitMQ's
+    /// management UI. Keep the quorum queues if a producer may send binary properties.
     #[must_use]
     pub fn classic(mut self) -> Self {
         self.queue_type = QueueType::Classic;
@@ -308,7 +320,13 @@ impl RabbitMq {
             return Err(Error::new(error::ErrorKind::Configuration, reason));
         }
         check_inbox_name("RabbitMq", &name, self.inbox_name.as_deref(), consumer)?;
-        let keys = self.bindings.iter().map(|binding| &*binding.routing_key);
+        let keys = self
+            .bindings
+            .iter()
+            .map(|binding| match &*binding.routing_key {
+                "" => &binding.exchange,
+                key => key,
+            });
         warn_of_unbound_handlers(consumer, &keys.collect::<Vec<_>>(), "#");
         Ok(())
     }
@@ -404,6 +422,10 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         declare_and_bind(&connection, queue, *queue_type, *order, bindings).await?;
         registration.send_replace(Arc::downgrade(&connection));
         declare_failure_queues(&connection, queue, *queue_type, settings.retry_limit).await?;
+        // The connection for copies opens now, because the password may change before a message fails.
+        // If this login fails, the first copy tries again, and reports the error.
+        let for_copies = self.publisher.connection();
+        self.dispatcher.stop.run_until_cancelled(for_copies).await;
         let first = connection.create_channel().await.map_err(setup_failure)?;
         let second = connection.create_channel().await.map_err(setup_failure)?;
         // After a crash RabbitMQ counts a delivery for every unacknowledged message, and delivers
@@ -434,6 +456,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             // `DELIVERY_LIMIT` soon.
             if matches!(error.kind(), ErrorKind::ParsingError(_)) {
                 attempts.failures = 0;
+                return Err(Failure::temporary(UNREADABLE_MESSAGE).with_source(error));
             }
             return Err(error.into());
         }
@@ -584,65 +607,70 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
 
     /// Sends a copy of the message to a retry queue, or to the dead-letter queue. Then acknowledges
     /// the message.
-    async fn move_to_other_queue(
-        &self,
-        mut received: Received,
-        acker: &Acker,
-        mut failed: FailedDelivery,
-    ) {
-        let queue = &*self.rabbit.queue;
-        let settings = &self.dispatcher.consumer.settings;
-        let is_handled = self
-            .dispatcher
-            .consumer
-            .handles(&received.message.event_type);
+    async fn move_to_other_queue(&self, received: Received, acker: &Acker, failed: FailedDelivery) {
+        let RabbitMq {
+            queue, queue_type, ..
+        } = &self.rabbit;
+        let message = &received.message;
         let mut last_error = None;
-        loop {
-            let message = &received.message;
-            let other_queue = match failed.backoff {
-                None => dead_letter_queue(queue),
-                Some(_) if !is_handled || message.failures == 0 => unhandled_queue(queue),
-                Some(_) => retry_queue(queue, retry_queue_number(settings, message.failures)),
-            };
-            let copy = received.copy(&other_queue, &failed);
-            let moved = self.publisher.send(&[copy]).await;
-            match moved.and_then(|outcomes| outcomes.into_iter().collect()) {
-                Ok(()) => {
-                    self.dispatcher.report_copy(message, &failed);
-                    return acknowledge(acker).await;
-                }
-                // RabbitMQ has rejected the copy, because its headers have become too large. So the
-                // copy is sent again without them. The handler may need them, so the copy is a dead
-                // letter.
-                Err(rejection @ Failure::Permanent { .. }) => {
-                    received.remove_headers();
-                    failed.failure = rejection;
-                    failed.backoff = None;
-                }
-                Err(error) => {
-                    self.dispatcher.errors.increment(1);
-                    if last_error.as_ref() != Some(&error) {
-                        tracing::warn!(
-                            task = "consumer",
-                            "the {message} has failed, but could not be moved to the queue \
-                             `{other_queue}`, and this is tried again: {error}"
-                        );
-                    }
-                    // Creates the retry queues and the dead-letter queue again, because somebody
-                    // may have deleted them.
-                    if !matches!(error, Failure::Outage { .. })
-                        && let Ok(connection) = self.publisher.connection().await
-                    {
-                        let queue_type = self.rabbit.queue_type;
-                        let retries = settings.retry_limit;
-                        drop(declare_failure_queues(&connection, queue, queue_type, retries).await);
-                    }
-                    last_error = Some(error);
-                }
+        for failures in 1.. {
+            let mut stored = self.store_copy(&received, &failed).await;
+            // The headers may have become too large, so the copy is sent again without them. The
+            // handler may need them, so this copy is a dead letter.
+            if let Err(failure @ Failure::Permanent { .. }) = stored {
+                let dead = FailedDelivery {
+                    failure,
+                    backoff: None,
+                };
+                stored = self.store_copy(&received.without_headers(), &dead).await;
             }
-            if !self.dispatcher.wait(clock::jittered(MIN_BACKOFF)).await || !acker.usable() {
+            let Err(error) = stored else {
+                return acknowledge(acker).await;
+            };
+            self.dispatcher.errors.increment(1);
+            if last_error.as_ref() != Some(&error) {
+                tracing::warn!(
+                    task = "consumer",
+                    "the {message} has failed, but could not be moved to the queue `{}`, and this \
+                     is tried again: {error}",
+                    self.queue_for(message, &failed)
+                );
+            }
+            // Creates the retry queues and the dead-letter queue again, because somebody may have
+            // deleted them.
+            if matches!(error, Failure::Temporary { .. })
+                && let Ok(connection) = self.publisher.connection().await
+            {
+                let retries = self.dispatcher.consumer.settings.retry_limit;
+                drop(declare_failure_queues(&connection, queue, *queue_type, retries).await);
+            }
+            last_error = Some(error);
+            let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, failures);
+            if !self.dispatcher.wait(backoff).await || !acker.usable() {
                 return;
             }
+        }
+    }
+
+    async fn store_copy(&self, received: &Received, failed: &FailedDelivery) -> Outcome {
+        let copy = received.copy(&self.queue_for(&received.message, failed), failed);
+        let outcomes = self.publisher.send(&[copy]).await?;
+        outcomes.into_iter().collect::<Outcome>()?;
+        self.dispatcher.report_copy(&received.message, failed);
+        Ok(())
+    }
+
+    fn queue_for(&self, message: &Message, failed: &FailedDelivery) -> String {
+        let (queue, consumer) = (&self.rabbit.queue, &self.dispatcher.consumer);
+        if failed.backoff.is_none() {
+            dead_letter_queue(queue)
+        } else if !consumer.handles(&message.event_type) || message.failures == 0 {
+            unhandled_queue(queue)
+        } else {
+            retry_queue(
+                queue,
+                retry_queue_number(&consumer.settings, message.failures),
+            )
         }
     }
 }

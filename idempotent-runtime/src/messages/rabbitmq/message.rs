@@ -60,6 +60,7 @@ impl Publishing {
 }
 
 /// A message that a queue has delivered.
+#[derive(Clone)]
 pub(super) struct Received {
     pub(super) message: Message,
     /// The headers of the producer, and two headers that say where the message was first published.
@@ -90,7 +91,14 @@ impl Received {
         let event_type = properties.kind().as_ref().map_or("", ShortString::as_str);
         let is_type =
             has_handler(event_type) || !event_type.is_empty() && !has_handler(&routing_key);
-        let event_type = if is_type { event_type } else { &routing_key };
+        let event_type = if is_type {
+            event_type
+        } else if routing_key.is_empty() {
+            // That is usual on a fanout exchange.
+            &exchange
+        } else {
+            &routing_key
+        };
 
         let mut message = Message::new("", event_type, delivery.data);
         let mut headers = received.inner().clone();
@@ -143,11 +151,14 @@ impl Received {
             .insert(DELIVERIES.into(), AMQPValue::LongInt(count));
     }
 
-    /// Removes the headers of the producer. This is necessary if they are so large that RabbitMQ
+    /// Leaves out the headers of the producer. This is necessary if they are so large that RabbitMQ
     /// does not store the message in another queue.
-    pub(super) fn remove_headers(&mut self) {
-        self.headers
+    pub(super) fn without_headers(&self) -> Self {
+        let mut smaller = self.clone();
+        smaller
+            .headers
             .retain(|name, _| is_about_delivery(name.as_str()));
+        smaller
     }
 }
 
@@ -231,17 +242,21 @@ pub(super) fn text(value: &str) -> AMQPValue {
 }
 
 /// Returns a string, a number or a boolean as text, and `None` for other values such as lists.
+///
+/// A string that is not UTF-8 gives `None` too. With replaced characters, two ids could become one.
 fn read_text(value: &AMQPValue) -> Option<String> {
+    let utf8 = |bytes| str::from_utf8(bytes).ok().map(str::to_owned);
     macro_rules! text_of {
         ($($kind:ident)*) => {
             match value {
-                AMQPValue::ByteArray(bytes) => str::from_utf8(bytes.as_slice()).ok().map(str::to_owned),
+                AMQPValue::ByteArray(bytes) => utf8(bytes.as_slice()),
+                AMQPValue::LongString(bytes) => utf8(bytes.as_bytes()),
                 $(AMQPValue::$kind(value) => Some(value.to_string()),)*
                 _ => None,
             }
         };
     }
     text_of! {
-        LongString Boolean ShortShortInt ShortShortUInt ShortInt ShortUInt LongInt LongUInt LongLongInt Timestamp Float Double
+        Boolean ShortShortInt ShortShortUInt ShortInt ShortUInt LongInt LongUInt LongLongInt Timestamp Float Double
     }
 }

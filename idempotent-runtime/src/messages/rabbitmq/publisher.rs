@@ -24,7 +24,7 @@ use super::{
     topology::{declare_exchange, setup_failure},
 };
 use crate::{
-    clock,
+    clock::{self, Instant},
     error::{self, Error},
     messages::{
         broker::{CONFIRM_TIMEOUT, EVENTS},
@@ -34,6 +34,9 @@ use crate::{
     },
     settings::at_least,
 };
+
+/// After RabbitMQ has refused a login, all calls fail for this time without another one.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Publishes events to one exchange of RabbitMQ. The routing key is the type of the event.
 ///
@@ -61,6 +64,7 @@ pub struct RabbitPublisher {
     /// Consumers have a connection of their own. When RabbitMQ is short of memory, it reads nothing
     /// from connections that publish, not even acknowledgements.
     connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
+    refused_login: Mutex<Option<(Instant, Failure)>>,
     /// Open channels that no batch is using. Batches do not share a channel: if RabbitMQ returns a
     /// message, lapin may report this together with the confirmation of another message on the same
     /// channel.
@@ -90,6 +94,7 @@ impl RabbitPublisher {
             exchange,
             confirm_timeout: CONFIRM_TIMEOUT,
             connection: tokio::sync::Mutex::default(),
+            refused_login: Mutex::default(),
             idle_channels: Mutex::default(),
         }
     }
@@ -282,8 +287,18 @@ impl RabbitPublisher {
         {
             return Ok(Arc::clone(open));
         }
+        if let Some((refused_at, failure)) = &*self.refused_login.lock()
+            && refused_at.elapsed() < LOGIN_BACKOFF
+        {
+            return Err(failure.clone());
+        }
         let name = format!("publisher to `{}`", self.exchange);
-        let open = connect(&self.uri, &name).await.map_err(setup_outage)?;
+        let open = connect(&self.uri, &name).await.map_err(|error| {
+            let is_refused = matches!(error.kind(), ErrorKind::ProtocolError(_));
+            let failure = setup_outage(error);
+            *self.refused_login.lock() = is_refused.then(|| (clock::now(), failure.clone()));
+            failure
+        })?;
         Ok(Arc::clone(connection.insert(Arc::new(open))))
     }
 }

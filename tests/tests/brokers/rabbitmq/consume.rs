@@ -6,7 +6,7 @@ use idempotent_runtime::{
     ErrorKind,
     messages::{Failure, MessageBusSettings, Publisher as _, RabbitMq, RabbitPublisher},
 };
-use idempotent_tests::{rabbitmq::RabbitServer, wait::eventually};
+use idempotent_tests::{log::Log, rabbitmq::RabbitServer, wait::eventually};
 use lapin::{
     BasicProperties,
     options::{BasicPublishOptions, QueueDeclareOptions},
@@ -14,7 +14,7 @@ use lapin::{
 };
 use tokio::task::block_in_place;
 
-use super::exchange::{TestExchange, header, headers, text};
+use super::exchange::{TestExchange, header, headers, new_virtual_host, text};
 use crate::{
     broker::{Broker as _, Running, new_message},
     payments::{PAID, Payments, paid, settings},
@@ -241,4 +241,63 @@ async fn an_invalid_name_ends_the_consumer_at_once() {
         let rejected = rabbit.run(consumer, std::future::pending::<()>()).await;
         assert_eq!(rejected.unwrap_err().kind(), ErrorKind::Configuration);
     }
+}
+
+#[tokio::test]
+async fn without_a_routing_key_and_a_type_the_exchange_names_the_event() {
+    let (log, _guard) = Log::begin();
+    let url = new_virtual_host().await;
+    let (exchange, payments) = (TestExchange::at(&url).await, Payments::new().await);
+    let source = RabbitMq::new(&url, exchange.queue("billing")).unwrap();
+    let consumer = payments.consumer("billing", settings(2)).await;
+    let running = Running::start(source.inbox_name("billing").bind(PAID, ""), consumer);
+    exchange.until_consumed("billing").await;
+    let with_id = |id: &str| BasicProperties::default().with_message_id(id.into());
+    for (properties, body) in [
+        (
+            with_id("one").with_type("refunded".into()),
+            r#"{"item": "cake"}"#,
+        ),
+        (with_id("two"), r#"{"item": "tea", "fails": 2}"#),
+    ] {
+        let options = BasicPublishOptions::default();
+        let sent = exchange.channel().basic_publish(
+            PAID.into(),
+            "".into(),
+            options,
+            body.as_bytes(),
+            properties,
+        );
+        sent.await.unwrap().await.unwrap();
+    }
+    payments.until_handled(1).await;
+    running.end().await;
+    assert_eq!(payments.items().await, ["tea"]);
+    assert_eq!(log.with("may receive nothing"), [""; 0]);
+}
+
+#[tokio::test]
+async fn two_ids_in_a_header_that_are_not_utf8_do_not_become_one() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let source = exchange
+        .source("billing")
+        .message_id(|message| message.header("id").map(str::to_owned));
+    let running = Running::start(source, consumer);
+    for id in [b"M\xfcller-1", b"M\xf6ller-1"] {
+        let id = AMQPValue::LongString(id.as_slice().into());
+        exchange
+            .publish_with(headers([("id", id.clone())]), &paid("bad"))
+            .await;
+        let dead = exchange.dead_letter().await;
+        assert_eq!(dead.raw.headers().as_ref().unwrap().inner()["id"], id);
+    }
+    for id in ["Müller-1", "Möller-1"] {
+        exchange
+            .publish_with(headers([("id", text(id))]), &paid("tea"))
+            .await;
+    }
+    payments.until_handled(2).await;
+    running.end().await;
+    assert_eq!(payments.items().await, ["tea"; 2]);
 }

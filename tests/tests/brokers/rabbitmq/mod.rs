@@ -2,6 +2,7 @@
 
 mod binding;
 mod consume;
+mod copies;
 mod formats;
 mod guide;
 mod publish;

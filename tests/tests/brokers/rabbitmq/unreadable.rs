@@ -7,13 +7,17 @@ use std::{
 };
 
 use idempotent_runtime::messages::MessageBusSettings;
-use idempotent_tests::wait::eventually;
+use idempotent_tests::{http::until, log::Log, wait::eventually};
 
 use super::TestExchange;
 use crate::{
     broker::{Broker as _, Running},
     payments::{PAID, Payments, paid},
 };
+
+/// The flags of these properties in the header of a message.
+const MESSAGE_ID: [u8; 2] = [0, 128];
+const CORRELATION_ID: [u8; 2] = [4, 0];
 
 #[tokio::test]
 async fn a_message_whose_id_is_not_utf8_is_a_dead_letter() {
@@ -26,7 +30,7 @@ async fn a_message_whose_id_is_not_utf8_is_a_dead_letter() {
         if n == 10 {
             // Some clients send the 16 bytes of a UUID.
             let id = b"\x01\x8f\xff\xfe\x00\x11\x22\x33\x44\x55\x66\x77\x88\x99\xaa\xbb";
-            send(&exchange, id).await;
+            send(&exchange, MESSAGE_ID, id).await;
         }
         exchange
             .publish(&n.to_string(), &paid(&n.to_string()))
@@ -54,7 +58,7 @@ async fn a_message_with_a_nul_in_its_id_is_a_dead_letter() {
     let settings = MessageBusSettings::default();
     let consumer = payments.consumer("billing", settings.clone()).await;
     exchange.create_queues("billing", consumer).await;
-    send(&exchange, b"order-17\0").await;
+    send(&exchange, MESSAGE_ID, b"order-17\0").await;
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(exchange.source("billing"), consumer);
     eventually("the message is a dead letter", async || {
@@ -64,14 +68,32 @@ async fn a_message_with_a_nul_in_its_id_is_a_dead_letter() {
     running.end().await;
 }
 
-async fn send(exchange: &TestExchange, id: &'static [u8]) {
+#[tokio::test]
+async fn a_warning_explains_a_binary_correlation_id() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
+    let running = Running::start(exchange.source("billing").classic(), consumer);
+    exchange.until_consumed("billing").await;
+    send(&exchange, CORRELATION_ID, b"text").await;
+    exchange.dead_letter().await;
+    assert_eq!(log.with("tries again"), [""; 0]);
+
+    send(&exchange, CORRELATION_ID, b"\xff\xfe").await;
+    until(|| !log.with("`correlation_id`").is_empty()).await;
+    running.end().await;
+}
+
+async fn send(exchange: &TestExchange, property: [u8; 2], id: &'static [u8]) {
     let (address, exchange) = (exchange.url().to_owned(), exchange.name().to_owned());
-    let send = move || publish(&address, &exchange, id, paid("bad").as_bytes());
+    let send = move || publish(&address, &exchange, property, id, paid("bad").as_bytes());
     tokio::task::spawn_blocking(send).await.unwrap();
 }
 
-/// Publishes a message whose id is any bytes. The client library accepts only UTF-8.
-fn publish(url: &str, exchange: &str, id: &[u8], body: &[u8]) {
+/// Publishes a message with any bytes in this property. The client library accepts only UTF-8.
+fn publish(url: &str, exchange: &str, property: [u8; 2], id: &[u8], body: &[u8]) {
     let (_, address) = url.rsplit_once('@').unwrap();
     let mut broker = TcpStream::connect(address).unwrap();
     broker.write_all(b"AMQP\x00\x00\x09\x01").unwrap();
@@ -102,8 +124,7 @@ fn publish(url: &str, exchange: &str, id: &[u8], body: &[u8]) {
         ],
     );
     let length = u64::from(size(body)).to_be_bytes();
-    // The flag of `message_id`.
-    let header = [&[0, 60, 0, 0], &length[..], &[0, 128], &short(id)].concat();
+    let header = [&[0, 60, 0, 0], &length[..], &property, &short(id)].concat();
     for (kind, number, frames, answers) in [
         (1, 0, vec![], 1),
         (1, 0, vec![start], 1),
