@@ -56,6 +56,65 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// The server also compares the callers. If it recognizes them by their credentials, a request with
 /// other credentials is a new request: see [`Caller::authorization`](crate::Caller::authorization).
 ///
+/// # Example
+///
+/// This client keeps its requests in the PostgreSQL table
+/// `intents (key text PRIMARY KEY, json text, created_at timestamptz)`.
+///
+#[cfg_attr(feature = "postgres", doc = "```")]
+#[cfg_attr(not(feature = "postgres"), doc = "```ignore")]
+/// use idempotent_runtime::{
+///     BoxError,
+///     client::{ClientExt, Intent, ResponseExt},
+/// };
+/// use reqwest_middleware::ClientWithMiddleware;
+/// use sqlx::{PgConnection, PgPool};
+///
+/// /// Call this in the transaction that makes the request necessary.
+/// async fn store(tx: &mut PgConnection, request: &reqwest::Request) -> Result<(), BoxError> {
+///     let intent = Intent::new(request)?;
+///     sqlx::query("INSERT INTO intents (key, json, created_at) VALUES ($1, $2, now())")
+///         .bind(intent.key().as_str())
+///         .bind(serde_json::to_string(&intent)?)
+///         .execute(tx)
+///         .await?;
+///     Ok(())
+/// }
+///
+/// /// Call this at start-up, and then regularly. `client` has a `Retry` and the credentials.
+/// async fn send_all(pool: &PgPool, client: &ClientWithMiddleware) -> sqlx::Result<()> {
+///     let keys = sqlx::query_scalar::<_, String>("SELECT key FROM intents ORDER BY created_at");
+///     for key in keys.fetch_all(pool).await? {
+///         if let Err(error) = send(pool, client, &key).await {
+///             tracing::warn!(?error, "a stored request has not succeeded yet");
+///         }
+///     }
+///     Ok(())
+/// }
+///
+/// async fn send(pool: &PgPool, client: &ClientWithMiddleware, key: &str) -> Result<(), BoxError> {
+///     // The server keeps a key for 24 hours. After that, it would do the work again.
+///     let sql = "SELECT json, created_at < now() - interval '23 hours' FROM intents WHERE key = $1";
+///     let row = sqlx::query_as::<_, (String, bool)>(sql).bind(key);
+///     let Some((json, is_too_old)) = row.fetch_optional(pool).await? else {
+///         // Another replica has sent it.
+///         return Ok(());
+///     };
+///     if is_too_old {
+///         return Err("it is too old to send: ask the service for its result".into());
+///     }
+///     let intent: Intent = serde_json::from_str(&json)?;
+///     let response = client.send(&intent).await?;
+///     if !(response.is_final() && response.status().is_success()) {
+///         return Err(format!("the answer is {}", response.status()).into());
+///     }
+///     // If you need the response, store it in one transaction with this statement.
+///     let delete = sqlx::query("DELETE FROM intents WHERE key = $1").bind(key);
+///     delete.execute(pool).await?;
+///     Ok(())
+/// }
+/// ```
+///
 /// # What it stores
 ///
 /// The key, the method, the URL, the body, and the headers `Accept`, `Accept-Language`,

@@ -33,7 +33,7 @@ pub mod existing_service {}
 pub mod every_route {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("stores.md"))]
+#[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis", feature = "workflow")), doc = include_str!("stores.md"))]
 pub mod stores {}
 
 #[doc = include_str!("rustdoc_links.txt")]
