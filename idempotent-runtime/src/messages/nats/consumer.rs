@@ -113,11 +113,13 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 ///   and the message stays in its stream until there is room for the dead letter. With
 ///   [`in_order`](Self::in_order), it blocks all later messages. So let other producers stay 8 KiB
 ///   below the `max_payload` of the server, as a [`NatsPublisher`](super::NatsPublisher) does.
-/// * **A header is malformed,** for example by a line break or because it is not UTF-8: the client
-///   cannot read the message, and loses its connection for about a second. The rest of that batch
-///   comes again after the `ack_wait`. The message becomes a dead letter without an id, which has
-///   the original headers in `x-idempotent-raw-headers`, as Base64. Do not move it back, but publish
-///   it again with correct headers.
+/// * **A header or the subject is malformed,** for example by a line break or because it is not UTF-8:
+///   the client cannot read the message, and loses its connection. The rest of that batch comes again
+///   after the `ack_wait`. So after each lost connection, the consumer first looks for such messages,
+///   for at most ten seconds. Each becomes a dead letter without an id. Its original headers are in
+///   `x-idempotent-raw-headers`, as Base64, or before the body if they exceed 42 KiB. Do not move it
+///   back, but publish it again with correct headers. A consumer falls behind if more than about one
+///   such message arrives in a second.
 pub struct Nats {
     connection: Connection,
     name: String,
@@ -383,8 +385,8 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             .declare(&jetstream, self.nats.ack_wait, newest)
             .await?;
         if attempts.failures > 0 && self.end_unreadable(search, durable.cached_info()).await {
-            // NATS was not at fault, so the backoff does not grow.
-            attempts.failures = 1;
+            // The cause of the failure is gone.
+            attempts.failures = 0;
         }
         tracing::info!("the consumer `{name}` of this process handles the messages of `{filter}`");
         let statistics = jetstream.client().statistics();
@@ -435,7 +437,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         }
     }
 
-    /// Returns true if an unreadable message has become a dead letter.
+    /// Returns true if there were unreadable messages, and all have become dead letters.
     async fn end_unreadable(&self, search: &mut UnreadableSearch<'_>, durable: &Info) -> bool {
         if durable.num_ack_pending == 0 {
             return false;

@@ -23,7 +23,8 @@ const EVENT_TYPE: &str = "x-idempotent-event-type";
 const SUBJECT: &str = "x-idempotent-subject";
 /// This header says for how many milliseconds a copy must wait after its first delivery.
 const BACKOFF_MS: &str = "x-idempotent-backoff-ms";
-/// The dead letter of an unreadable message has the original headers in this one, as Base64.
+/// The dead letter of an unreadable message has the original headers in this one, as Base64. If
+/// they are too large for that, they come before its body.
 const RAW_HEADERS: &str = "x-idempotent-raw-headers";
 
 /// JetStream stores no message whose headers are larger.
@@ -129,11 +130,18 @@ impl Publishing {
         let subject = message.subject;
         headers.insert(EVENT_TYPE, subject.strip_prefix(prefix).unwrap_or(&subject));
         headers.insert(SUBJECT, subject);
-        headers.insert(RAW_HEADERS, message.headers.unwrap_or_default());
+        let raw_headers = message.headers.unwrap_or_default();
+        let mut body = Vec::new();
+        if raw_headers.len() + RESERVED_BYTES <= MAX_HEADER_BYTES {
+            headers.insert(RAW_HEADERS, raw_headers);
+        } else {
+            BASE64_STANDARD.decode_vec(raw_headers, &mut body)?;
+        }
+        BASE64_STANDARD.decode_vec(message.payload, &mut body)?;
         Ok(Self {
             subject: dead_letter_subject(name),
             headers,
-            body: BASE64_STANDARD.decode(message.payload)?.into(),
+            body: body.into(),
         })
     }
 }

@@ -7,7 +7,12 @@ use std::time::SystemTime;
 
 use async_nats::{
     HeaderName,
-    jetstream::{Context, ErrorCode, consumer::Info, response::Response, stream::RawMessage},
+    jetstream::{
+        Context, ErrorCode,
+        consumer::{DeliverPolicy, Info},
+        response::Response,
+        stream::RawMessage,
+    },
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::Deserialize;
@@ -43,7 +48,8 @@ impl<'a> UnreadableSearch<'a> {
         }
     }
 
-    /// Returns true if it has ended a message. If this future is dropped, the next call continues.
+    /// Returns true if it has found unreadable messages, and ended all of them. If this future is
+    /// dropped, the next call continues.
     pub(super) async fn run(&mut self, durable: &Info) -> Result<bool, Failure> {
         let jetstream = self.connection.jetstream().await?;
         let created = durable.created.into();
@@ -53,9 +59,19 @@ impl<'a> UnreadableSearch<'a> {
             .stream_sequence
             .max(progress.map_or(0, |(_, sequence)| sequence));
         let (mut has_ended, mut has_failed) = (false, false);
-        while let Some(message) = next_delivered(&jetstream, durable, sequence).await? {
+        let (stream, filter) = (&durable.stream_name, &durable.config.filter_subject);
+        while let Some(message) = first_message(&jetstream, stream, filter, sequence + 1).await?
+            && message.sequence <= durable.delivered.stream_sequence
+        {
             sequence = message.sequence;
-            if !is_readable(&message)? {
+            // Before the first acknowledgement, NATS 2.9 reports a floor of 0.
+            let is_skipped = match durable.config.deliver_policy {
+                DeliverPolicy::ByStartTime { start_time } => message.time < start_time,
+                _ => false,
+            };
+            let is_readable = has_readable_headers(&message)?
+                && has_readable_subject(&jetstream, stream, &message).await?;
+            if !is_skipped && !is_readable {
                 let ended = self.make_dead_letter(durable, message).await;
                 has_ended |= ended.is_ok();
                 if let Err(error) = ended {
@@ -65,7 +81,7 @@ impl<'a> UnreadableSearch<'a> {
                         "an unreadable message interrupts the consumer `{}`, and could not be \
                          made a dead letter: {error}. {}",
                         self.name,
-                        removal_advice(&durable.stream_name, sequence)
+                        removal_advice(stream, sequence)
                     );
                 }
             }
@@ -73,7 +89,7 @@ impl<'a> UnreadableSearch<'a> {
                 self.progress = Some((created, sequence));
             }
         }
-        Ok(has_ended)
+        Ok(has_ended && !has_failed)
     }
 
     async fn make_dead_letter(&self, durable: &Info, message: RawMessage) -> Outcome {
@@ -104,29 +120,46 @@ impl<'a> UnreadableSearch<'a> {
     }
 }
 
-async fn next_delivered(
+/// Returns the first message from `sequence` on whose subject matches `filter`.
+async fn first_message(
     jetstream: &Context,
-    durable: &Info,
-    after: u64,
+    stream: &str,
+    filter: &str,
+    sequence: u64,
 ) -> Result<Option<RawMessage>, Failure> {
     #[derive(Deserialize)]
     struct Found {
         message: RawMessage,
     }
-    let subject = format!("STREAM.MSG.GET.{}", durable.stream_name);
-    let request = json!({ "seq": after + 1, "next_by_subj": durable.config.filter_subject });
+    let subject = format!("STREAM.MSG.GET.{stream}");
+    let request = json!({ "seq": sequence, "next_by_subj": filter });
     match jetstream.request(subject, &request).await? {
-        Response::Ok(Found { message }) => {
-            Ok((message.sequence <= durable.delivered.stream_sequence).then_some(message))
-        }
+        Response::Ok(Found { message }) => Ok(Some(message)),
         Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => Ok(None),
         Response::Err { error } => Err(error.into()),
     }
 }
 
+async fn has_readable_subject(
+    jetstream: &Context,
+    stream: &str,
+    message: &RawMessage,
+) -> Result<bool, Failure> {
+    // If there are headers, the client takes any Unicode space for the end of the subject.
+    if message.headers.is_some() && message.subject.split_whitespace().count() > 1 {
+        return Ok(false);
+    }
+    if !message.subject.contains(char::REPLACEMENT_CHARACTER) {
+        return Ok(true);
+    }
+    // The API replaces bytes that are not UTF-8. Then the subject no longer finds its own message.
+    let found = first_message(jetstream, stream, &message.subject, message.sequence).await?;
+    Ok(found.is_some_and(|found| found.sequence == message.sequence))
+}
+
 /// Follows the rules by which async-nats reads a delivery. Its parser for stored messages is stricter,
 /// and would reject messages that a replica is handling.
-fn is_readable(message: &RawMessage) -> Result<bool, Failure> {
+fn has_readable_headers(message: &RawMessage) -> Result<bool, Failure> {
     let Some(headers) = &message.headers else {
         return Ok(true);
     };
@@ -146,5 +179,5 @@ fn is_readable(message: &RawMessage) -> Result<bool, Failure> {
         follows_field = is_field || is_continuation;
         follows_field || line.is_empty()
     });
-    Ok(is_delivery && has_valid_fields && message.subject.split_whitespace().count() == 1)
+    Ok(is_delivery && has_valid_fields)
 }

@@ -188,7 +188,8 @@ impl RabbitMq {
     /// ignores keys, pass `#`.
     ///
     /// The event type of a message is its property `type` or its routing key. If both are empty, as
-    /// is usual on a fanout exchange, it is the name of the exchange that the producer has published to.
+    /// is usual on a fanout exchange, it is the name of the exchange that the producer has published
+    /// to. For such a producer, pass an empty key.
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
         self.bindings.push(Binding {

@@ -257,6 +257,7 @@ fn read_text(value: &AMQPValue) -> Option<String> {
         };
     }
     text_of! {
-        Boolean ShortShortInt ShortShortUInt ShortInt ShortUInt LongInt LongUInt LongLongInt Timestamp Float Double
+        Boolean ShortShortInt ShortShortUInt ShortInt ShortUInt LongInt LongUInt LongLongInt
+        Timestamp Float Double
     }
 }

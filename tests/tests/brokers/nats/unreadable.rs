@@ -15,8 +15,7 @@ const UNREADABLE: [&[u8]; 5] = [
     b"NATS/1.0\r\nnote: two\r\nlines\r\n\r\n",
     b"NATS/1.0\r\nname: M\xfcller\r\n\r\n",
     b"NATS/1.0\r\nfirst name: Ann\r\n\r\n",
-    // The client takes this status for the end of the batch.
-    b"NATS/1.0 408\r\n\r\n",
+    b"NATS/1.0\r\nnote: two\n\n paragraphs\r\n\r\n",
     b"HTTP/1.1\r\n\r\n",
 ];
 
@@ -27,13 +26,18 @@ async fn new_stream() -> TestStream {
 }
 
 /// Stores a message that the client library would not send.
-async fn send_raw(broker: &TestStream, subject: &str, headers: &[u8], body: &str) {
+async fn send_raw(broker: &TestStream, subject: impl AsRef<[u8]>, headers: &[u8], body: &str) {
     let before = broker.len("shop").await;
     let address = broker.url().strip_prefix("nats://").unwrap();
     let mut producer = TcpStream::connect(address).await.unwrap();
-    let sizes = format!("{} {}", headers.len(), headers.len() + body.len());
-    let start = format!("CONNECT {{\"headers\":true}}\r\nHPUB {subject} {sizes}\r\n");
-    let commands = [start.as_bytes(), headers, body.as_bytes(), b"\r\n"].concat();
+    let sizes = format!(" {} {}\r\n", headers.len(), headers.len() + body.len());
+    let start = [
+        b"CONNECT {\"headers\":true}\r\nHPUB ",
+        subject.as_ref(),
+        sizes.as_bytes(),
+    ]
+    .concat();
+    let commands = [&start, headers, body.as_bytes(), b"\r\n"].concat();
     producer.write_all(&commands).await.unwrap();
     eventually("the message is stored", async || {
         broker.len("shop").await > before
@@ -166,8 +170,30 @@ async fn an_unreadable_message_stays_if_its_dead_letter_does_not_fit() {
     let running = Running::start(broker.source("billing"), consumer);
     payments.until_handled(1).await;
     until(|| log.with("`nats stream rmm shop 1`").len() > 1).await;
+    eventually("the other messages are acknowledged", async || {
+        broker.len("billing").await <= Some(1)
+    })
+    .await;
     running.end().await;
     assert_eq!(broker.len("billing.dead").await, Some(1));
     let durable = broker.durable("billing").await.unwrap();
-    assert_eq!(durable.ack_floor.stream_sequence, 0);
+    assert_eq!((durable.num_pending, durable.num_ack_pending), (0, 1));
+}
+
+#[tokio::test]
+async fn a_status_a_binary_subject_and_huge_headers_block_no_later_event() {
+    let (mut broker, payments) = (new_stream().await, Payments::new().await);
+    let stack_trace = format!("NATS/1.0\r\nerror: {}\r\n\r\n", "line\n".repeat(12_000));
+    // The client takes this status for the end of the batch. Newer servers remove it.
+    send_raw(&broker, "shop.paid", b"NATS/1.0 408\r\n\r\n", "1").await;
+    send_raw(&broker, b"shop.M\xfcller", b"NATS/1.0\r\na: b\r\n\r\n", "2").await;
+    send_raw(&broker, "shop.paid", stack_trace.as_bytes(), "3").await;
+    broker.publish("one", &paid("tea")).await;
+    let consumer = payments.consumer("billing", settings(2)).await;
+    let running = Running::start(broker.source("billing").in_order(), consumer);
+    payments.until_handled(1).await;
+    running.end().await;
+    for body in ["1", "2", &(stack_trace + "3")] {
+        assert_eq!(broker.dead_letter().await.data, body.as_bytes());
+    }
 }
