@@ -195,7 +195,8 @@ settings! {
         ///
         /// A store can [need more time](crate::store::Store::timeout), as PostgreSQL and SQLite do.
         /// That time is then the default, and a shorter value is an error. A handler with
-        /// `transaction` waits for a connection as long as its pool allows.
+        /// `transaction` waits for a connection as long as its pool allows. On Redis, the time that
+        /// a large record waits for its turn does not count.
         store_timeout: Duration = SECOND, MILLISECOND..=MINUTE;
 
         /// How long the store may answer neither a command nor a new handshake before it counts as

@@ -74,6 +74,7 @@ pub(crate) struct CircuitBreaker {
     this: Weak<Self>,
 }
 
+/// What happens to new commands. A [renewal](CommandKind::Renewal) has its own rule.
 #[derive(Debug, Clone, Copy)]
 enum Circuit {
     /// The store works, so commands are sent to it. `answers` is a copy of
@@ -215,8 +216,8 @@ impl CircuitBreaker {
         let mut is_probed = false;
         loop {
             let answers = self.answers.load(Ordering::Relaxed);
-            let is_down = || self.down_since().is_some();
-            let answer = command_timeout::with_timeout(limit, command(), is_down).await;
+            let is_open = || self.down_since().is_some();
+            let answer = command_timeout::with_timeout(limit, command(), is_open).await;
             let failure = match answer {
                 Some(_) => CommandFailure::Error,
                 None => CommandFailure::Timeout,

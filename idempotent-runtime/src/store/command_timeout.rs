@@ -23,11 +23,11 @@ enum Timer {
 }
 
 /// Returns `None` if `command` gets no answer within `limit`. While its timer is paused, the command
-/// ends only if the store `is_down`.
+/// ends only if the circuit is open.
 pub(super) async fn with_timeout<F: Future + Unpin>(
     limit: Duration,
     mut command: F,
-    is_down: impl Fn() -> bool,
+    is_circuit_open: impl Fn() -> bool,
 ) -> Option<F::Output> {
     let answer = async {
         let mut time_left = limit;
@@ -36,7 +36,7 @@ pub(super) async fn with_timeout<F: Future + Unpin>(
                 return Some(answer);
             }
             time_left = match TIMER.with(Cell::get) {
-                Timer::Paused if !is_down() => limit,
+                Timer::Paused if !is_circuit_open() => limit,
                 Timer::RestartedAt(at) if at.elapsed() < limit => {
                     limit.saturating_sub(at.elapsed())
                 }

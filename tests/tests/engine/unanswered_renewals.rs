@@ -106,8 +106,15 @@ async fn a_workflow_keeps_its_journal_during_slow_probes() {
     let shop = Shop::leased().with_settings(slow_probes);
     let (one, _two) = (shop.front(), shop.worker());
     let _first = one.pay_until("charge", "a", Plan::Hang).await;
+    // This changes the version of the journal, which one renewal must read.
+    one.runtime
+        .operator()
+        .cancel(one.id("a").await)
+        .await
+        .unwrap();
+    sleep(LEASE).await;
     one.link.down(Fault::DelayReply(2 * LEASE));
     sleep(7 * LEASE).await;
     assert!(one.link.seen(Operation::Probe) > 1);
-    assert_eq!(shop.provider.calls("charge"), 1);
+    assert_eq!(shop.provider.calls("start"), 1);
 }

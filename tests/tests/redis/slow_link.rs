@@ -23,7 +23,7 @@ use idempotent_tests::{
 };
 use tokio::{
     join, select,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::client::{proxied, statistic, store_at, stored};
@@ -137,13 +137,19 @@ async fn a_journal_overtakes_the_large_responses_of_workflows() {
 #[tokio::test]
 async fn a_large_write_counts_after_its_caller_has_left() {
     let link = SlowLink::new().await;
-    let writes = async {
-        for n in 0..12 {
-            drop(timeout(Duration::from_millis(10), link.write_record(n)).await);
-        }
+    link.proxy.hold_replies();
+    // These four writes fill the limit.
+    let left_at = select! {
+        _ = join_all((0..4).map(|n| link.write_record(n))) => panic!("no reply can arrive"),
+        () = until(|| link.server.cli(&["DBSIZE"]) == "4") => Instant::now(),
     };
-    let megabytes = link.megabytes_before_a_journal(writes).await;
-    assert!(megabytes <= 4, "{megabytes}");
+    select! {
+        () = link.write_record(4) => panic!("no reply can arrive"),
+        () = until(|| link.server.cli(&["DBSIZE"]) == "5") => {}
+    }
+    // Without a reply, the permits come back only after their timeout.
+    assert!(left_at.elapsed() >= Duration::from_secs(1));
+    link.proxy.pass();
     link.write_record(12).await;
 }
 

@@ -136,7 +136,8 @@ type Stored = (Option<Vec<u8>>, i64);
 ///   that it is the master.
 /// * **Cluster.** All keys of a request are on one node. A cluster does not wake waiting requests,
 ///   so they poll the store at least every 250 ms. List several seed nodes: if a master hangs, the
-///   store asks them which node has taken over.
+///   store asks them which node has taken over. Each claim is a script here and with
+///   `from_connection`, which costs Redis about twice as much time as on a single server.
 /// * **Proxies.** The store speaks RESP3. Behind a proxy without it, use
 ///   [`from_connection`](Self::from_connection).
 ///
