@@ -59,7 +59,8 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// # Example
 ///
 /// This client keeps its requests in the PostgreSQL table
-/// `intents (key text PRIMARY KEY, json text, created_at timestamptz)`.
+/// `intents (key text PRIMARY KEY, json text, created_at timestamptz, problem text)`. A row with a
+/// `problem` waits for a person.
 ///
 #[cfg_attr(feature = "postgres", doc = "```")]
 #[cfg_attr(not(feature = "postgres"), doc = "```ignore")]
@@ -83,7 +84,7 @@ const STORED_HEADERS: [HeaderName; 5] = [
 ///
 /// /// Call this at start-up, and then regularly. `client` has a `Retry` and the credentials.
 /// async fn send_all(pool: &PgPool, client: &ClientWithMiddleware) -> sqlx::Result<()> {
-///     let keys = sqlx::query_scalar::<_, String>("SELECT key FROM intents ORDER BY created_at");
+///     let keys = sqlx::query_scalar::<_, String>("SELECT key FROM intents WHERE problem IS NULL");
 ///     for key in keys.fetch_all(pool).await? {
 ///         if let Err(error) = send(pool, client, &key).await {
 ///             tracing::warn!(?error, "a stored request has not succeeded yet");
@@ -101,16 +102,26 @@ const STORED_HEADERS: [HeaderName; 5] = [
 ///         return Ok(());
 ///     };
 ///     if is_too_old {
-///         return Err("it is too old to send: ask the service for its result".into());
+///         return set_aside(pool, key, "too old: ask the service for the result").await;
 ///     }
 ///     let intent: Intent = serde_json::from_str(&json)?;
 ///     let response = client.send(&intent).await?;
-///     if !(response.is_final() && response.status().is_success()) {
+///     if !response.is_final() {
 ///         return Err(format!("the answer is {}", response.status()).into());
+///     }
+///     if !response.status().is_success() {
+///         return set_aside(pool, key, response.status().as_str()).await;
 ///     }
 ///     // If you need the response, store it in one transaction with this statement.
 ///     let delete = sqlx::query("DELETE FROM intents WHERE key = $1").bind(key);
 ///     delete.execute(pool).await?;
+///     Ok(())
+/// }
+///
+/// async fn set_aside(pool: &PgPool, key: &str, problem: &str) -> Result<(), BoxError> {
+///     tracing::error!(problem, "a stored request is not sent again");
+///     let update = sqlx::query("UPDATE intents SET problem = $2 WHERE key = $1");
+///     update.bind(key).bind(problem).execute(pool).await?;
 ///     Ok(())
 /// }
 /// ```

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use idempotent_runtime::{
     Caller, Error, IdempotencyRuntime, PostgresStore,
-    operator::{Decision, JournalFilter},
+    operator::{Decision, JournalFilter, OpenJournal},
     workflow::CallSafety,
 };
 use idempotent_tests::{
@@ -16,17 +16,19 @@ use idempotent_tests::{
     store::HOUR,
 };
 
-async fn pause_all(runtime: &IdempotencyRuntime) -> Result<(), Error> {
+async fn pause_all(runtime: &IdempotencyRuntime) -> Result<Vec<OpenJournal>, Error> {
     let operator = runtime.operator();
+    let mut journals = Vec::new();
     let mut filter = JournalFilter::new();
     loop {
         let page = operator.journals(&filter).await?;
         for journal in page.journals {
             operator.pause(journal.id).await?;
+            journals.push(journal);
         }
         match page.next {
             Some(cursor) => filter = filter.after(cursor),
-            None => return Ok(()),
+            None => return Ok(journals),
         }
     }
 }
@@ -64,13 +66,12 @@ async fn after_a_restore_each_order_is_charged_and_shipped_once() {
         assert_eq!(old.pay(order).await, "201");
     }
 
-    // Steps 1 to 3: stop, restore and pause.
+    // Steps 1 and 2: stop, restore and pause. For step 3, the provider has a history of each order.
     old.runtime.drain(HOUR).await.unwrap();
     run("TRUNCATE idempotency_records; INSERT INTO idempotency_records TABLE backup").await;
     let without_workflows = IdempotencyRuntime::builder(Caller::shared());
-    pause_all(&without_workflows.store(store.clone()).build().unwrap())
-        .await
-        .unwrap();
+    let runtime = without_workflows.store(store.clone()).build().unwrap();
+    assert_eq!(pause_all(&runtime).await.unwrap().len(), orders.len());
 
     // Step 4: start the replicas.
     let new = shop.worker();
