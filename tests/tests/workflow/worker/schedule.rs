@@ -80,17 +80,18 @@ async fn the_worker_never_gives_up() {
 pub(crate) async fn only_the_worker_waits_for_the_due_time(shop: Shop) {
     let shop = with_max_backoff(&shop, 3600 * SECOND);
     let front = shop.front();
-    // Nine failures make a backoff of more than two minutes. After ten, a retry would wait too.
+    // Each retry comes during the backoff of the one before. After ten, a retry would wait too.
     for _ in 0..9 {
         front.fail_at("ship", "a", Plan::ServerError).await;
     }
-    let _worker = shop.worker();
-    front.fail_at("ship", "b", Plan::ServerError).await;
-    assert_eq!(front.finished("b").await, SHIPPED);
     assert_eq!(shop.provider.calls("ship a"), 9);
+    let due = front.status("a").await.next_attempt.unwrap();
 
-    assert_eq!(front.pay("a").await, "201");
-    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+    shop.provider.always("ship", Plan::ServerError);
+    let _worker = shop.worker();
+    shop.provider.wait_for_calls("ship a", 10).await;
+    let tried = front.journal("a").await.steps.last().unwrap().last_try;
+    assert!(tried >= due, "{tried:?} is before {due:?}");
 }
 
 #[tokio::test(start_paused = true)]
