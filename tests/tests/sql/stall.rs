@@ -51,7 +51,7 @@ async fn a_stall_adds_few_sessions_and_no_commit_is_cancelled() {
 
     let sessions =
         count("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'").await;
-    let replaced = 4 + began.elapsed().as_secs() / 4;
+    let replaced = began.elapsed().as_secs() / 4;
     assert!(
         (10..=21 + replaced).contains(&sessions.unsigned_abs()),
         "{sessions}"
@@ -64,23 +64,16 @@ async fn a_stall_adds_few_sessions_and_no_commit_is_cancelled() {
 
 /// One by one, the connections would be replaced only after two minutes.
 #[tokio::test]
-async fn after_a_failover_the_first_write_or_a_failed_probe_frees_the_whole_pool() {
-    for is_probed in [false, true] {
+async fn a_failover_or_an_outage_after_a_stall_frees_the_whole_pool() {
+    for is_down in [false, true] {
         let (old, new) = (PostgresServer::start(), PostgresServer::start());
-        stores::migrated(new.pool(1)).await;
         let (proxy, pool) = proxied(&old.url(), 35);
         let store = stores::postgres(pool.clone()).await;
         set_standby(&old.pool(1), "nobody").await;
         give_up_claims(&store, 0..6).await;
         proxy.redirect(([127, 0, 0, 1], new.port()).into());
-        if is_probed {
+        if is_down {
             proxy.stall();
-            timeout(Duration::from_secs(1), store.probe())
-                .await
-                .unwrap_err();
-        } else {
-            let writes = async || store.claim(&key(99), claim(Token::unique())).await.is_ok();
-            eventually("a write succeeds", writes).await;
         }
         eventually("the pool is free", async || pool.size() <= 4).await;
     }

@@ -75,9 +75,6 @@ pub(crate) trait SqlPool<DB: Database>: Debug + Send + Sync + 'static {
     /// A connection for batches.
     fn batch_writer(&self) -> impl Reply<(ConnectionGuard<DB>, WritePermit)>;
 
-    /// Called when the database has committed the write of an entry.
-    fn after_write(&self) {}
-
     /// Called after each batch, with the sum of the times that its writes have waited for the reply.
     fn after_batch(&self, _: &mut DB::Connection, _waited: Duration) -> impl Reply<()> {
         ready(Ok(()))

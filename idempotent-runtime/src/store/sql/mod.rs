@@ -391,9 +391,6 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
         let put = put.unwrap_or(Put::Locked);
         turn.share(&put);
-        if let Put::Written { .. } = put {
-            self.pool.after_write();
-        }
         if let Put::Rejected {
             stored: Entry::Claim(other),
         } = &put
@@ -626,11 +623,12 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         lifetime: Duration,
     ) -> store::Result<Swap> {
         let turn = self.queues.keys.turn(key).await;
-        let mut swap = match &new {
-            Some(new) => self.swap_in_batch(&turn, expected, new, lifetime).await?,
-            None => None,
-        };
-        let swap_alone = || async {
+        if let Some(new) = &new
+            && let Some(swap) = self.swap_in_batch(&turn, expected, new, lifetime).await?
+        {
+            return Ok(swap);
+        }
+        let swap = retry_while_none(|| async {
             let (mut connection, _permit) = self.writer().await?;
             let swap = self
                 .compare_and_set(&mut connection, key, expected, new.as_ref(), lifetime)
@@ -639,14 +637,9 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
                 Err(error) if SqlErrorKind::of_source(&error) == SqlErrorKind::Conflict => Ok(None),
                 swap => swap,
             }
-        };
-        if swap.is_none() {
-            swap = retry_while_none(swap_alone).await?;
-        }
-        if let Some(Swap::Written { .. }) = swap {
-            self.pool.after_write();
-        }
-        swap.ok_or_else(|| StoreError::busy("an open transaction has locked the entry"))
+        });
+        swap.await?
+            .ok_or_else(|| StoreError::busy("an open transaction has locked the entry"))
     }
 
     async fn list(

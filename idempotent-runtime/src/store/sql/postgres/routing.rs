@@ -9,7 +9,6 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use scopeguard::{ScopeGuard, guard};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
 use tokio::{
     select,
@@ -85,11 +84,11 @@ impl SqlPool<Postgres> for PostgresPool {
     fn new(application: PgPool, limits: OwnConnections) -> Self {
         Self {
             own: OwnPool::new(application.clone(), limits.for_batches + limits.spare),
+            silent: SilentConnections::new(application.clone()),
             application,
             limits,
             spare_permits: Arc::new(Semaphore::new(limits.spare as usize)),
             batch_permits: Arc::new(Semaphore::new(limits.for_batches as usize)),
-            silent: Arc::default(),
             last_acquired: Mutex::default(),
             waited: Mutex::default(),
             checks_clients: OnceLock::new(),
@@ -124,10 +123,6 @@ impl SqlPool<Postgres> for PostgresPool {
             .queue(COMMAND_QUEUE_TIMEOUT, self.own.acquire())
             .await?;
         Ok((self.silent.guard((connection, permit)), None))
-    }
-
-    fn after_write(&self) {
-        self.silent.close_all();
     }
 
     async fn after_batch(
@@ -202,13 +197,7 @@ impl SqlPool<Postgres> for PostgresPool {
     }
 
     async fn probe(&self) -> sqlx::Result<()> {
-        // The caller drops a probe that takes too long.
-        let unanswered = guard((), |()| self.silent.close_all());
-        let reply = probe(&self.application, &self.silent).await;
-        if let Ok(()) | Err(sqlx::Error::Database(_)) = reply {
-            ScopeGuard::into_inner(unanswered);
-        }
-        reply
+        probe(&self.application, &self.silent).await
     }
 }
 

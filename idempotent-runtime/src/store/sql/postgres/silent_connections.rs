@@ -8,46 +8,61 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
 use scopeguard::{ScopeGuard, guard};
-use sqlx::{Connection as _, Postgres};
+use sqlx::{Connection as _, Executor as _, PgPool, Postgres};
 use tokio::{
     runtime::Handle,
     select,
     sync::{Mutex, Notify},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
+use super::supervision::{CONNECT_TIMEOUT, log_in};
 use crate::{
-    clock::{self, Instant},
-    store::sql::connection_guard::{Acquired, ConnectionGuard},
+    clock,
+    store::sql::{
+        connection_guard::{Acquired, ConnectionGuard},
+        timeout::within,
+    },
 };
 
 /// A connection waits at least this long for the reply to a cancelled command.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
-/// While the server may be stalled, one connection is closed at this interval. Its replacement shows
-/// whether another server has taken over.
+/// While the server is stalled, one connection is closed at this interval. It may be dead, and the
+/// sessions that hang may belong to the application.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(4);
-/// After a quiet time, this many more connections are closed at once.
-const CLOSE_BURST: u32 = 3;
+/// How often a stalled server is asked again. Another server may have taken over.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-#[derive(Debug, Default)]
+/// Finds a session of this user that waits for a standby, the disk or the lock of a table. A default
+/// role would hide these sessions.
+const FIND_STALLED_SESSION: &str = "SET LOCAL ROLE NONE; \
+    SELECT 1 FROM pg_stat_activity \
+    WHERE usename = session_user AND query_start < now() - interval '500 ms' \
+    AND lower(wait_event) IN ('syncrep', 'walsync', 'walwrite', 'relation') LIMIT 1";
+
+#[derive(Debug)]
 pub(super) struct SilentConnections {
-    /// Each close moves this time on by `CLOSE_INTERVAL`.
-    busy_until: Mutex<Option<Instant>>,
+    pool: PgPool,
+    /// Only one connection at a time asks the server.
+    turn: Mutex<()>,
     not_stalled: Notify,
 }
 
 impl SilentConnections {
+    pub(super) fn new(pool: PgPool) -> Arc<Self> {
+        Arc::new(Self {
+            pool,
+            turn: Mutex::default(),
+            not_stalled: Notify::new(),
+        })
+    }
+
     pub(super) fn guard(
         self: &Arc<Self>,
         acquired: Acquired<Postgres>,
     ) -> ConnectionGuard<Postgres> {
         let this = Arc::clone(self);
         ConnectionGuard::new(acquired, |acquired| this.return_if_alive(acquired))
-    }
-
-    /// Call this if the server is not stalled: it has committed a write, or cannot be reached.
-    pub(super) fn close_all(&self) {
-        self.not_stalled.notify_waiters();
     }
 
     /// The connection keeps its place in the pool until it replies or is closed.
@@ -70,10 +85,29 @@ impl SilentConnections {
 
     async fn turn_to_close(&self) {
         sleep(RETURN_TIMEOUT).await;
-        let mut busy_until = self.busy_until.lock().await;
-        let backlog = busy_until.map_or(Duration::ZERO, |until| until - clock::now());
-        let next = clock::after(backlog + CLOSE_INTERVAL);
-        sleep(backlog.saturating_sub(CLOSE_INTERVAL * CLOSE_BURST)).await;
-        *busy_until = Some(next);
+        let _turn = self.turn.lock().await;
+        let began = clock::now();
+        while self.is_stalled().await {
+            sleep(POLL_INTERVAL).await;
+            if began.elapsed() >= CLOSE_INTERVAL {
+                return;
+            }
+        }
+        self.not_stalled.notify_waiters();
+    }
+
+    async fn is_stalled(&self) -> bool {
+        let mut connection =
+            match within(CONNECT_TIMEOUT, log_in(&self.pool.connect_options())).await {
+                Ok(connection) => connection,
+                // A server that refuses this login would also refuse a replacement.
+                Err(error) => return error.as_database_error().is_some(),
+            };
+        let find = async {
+            let sessions = connection.fetch_all(FIND_STALLED_SESSION).await;
+            drop(connection.close().await);
+            sessions.is_ok_and(|sessions| !sessions.is_empty())
+        };
+        timeout(RETURN_TIMEOUT, find).await.unwrap_or(true)
     }
 }

@@ -74,7 +74,7 @@ pub(super) fn is_full(pool: &PgPool) -> bool {
 
 /// Checks that the server is reachable, on a connection outside of the pool.
 ///
-/// This connection must not run a statement. The hooks of the pool have not prepared it, and a
+/// A probe must not run a statement on it. The hooks of the pool have not prepared it, and a
 /// full pooler accepts logins but queues statements.
 pub(super) async fn log_in(options: &PgConnectOptions) -> sqlx::Result<PgConnection> {
     let login = PgConnection::connect_with(options).await;
