@@ -59,7 +59,10 @@ pub(super) fn explain(location: &str, error: RedisError) -> StoreError {
         Some("READONLY" | "MASTERDOWN") => {
             " (this server is a replica: connect to the master, or use Sentinel)"
         }
-        Some("MOVED" | "ASK") => " (this server belongs to a cluster: use `connect_cluster`)",
+        Some("MOVED") => " (this server belongs to a cluster: use `connect_cluster`)",
+        _ if is_slot_moving(&error) => {
+            " (the slot is moving to another node: finish the resharding)"
+        }
         Some("NOPERM") => " (grant the user the permissions in the documentation of `RedisStore`)",
         _ => "",
     };
