@@ -104,6 +104,17 @@ pub(super) fn stored_without_response(request: &Request, error: &StoreError) {
     );
 }
 
+pub(super) fn queued_without_response(request: &Request) {
+    request.policy.metrics.unreplayable("backlog");
+    log!(
+        warn,
+        request,
+        "too many responses wait for the idempotency store, so a success is stored without its \
+         response, and a retry gets an error instead of a replay: check the store, and limit the \
+         rate of large responses"
+    );
+}
+
 pub(super) fn record_expired(request: &Request) {
     log!(
         error,

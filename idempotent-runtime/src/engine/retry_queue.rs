@@ -98,7 +98,7 @@ impl RetryQueue {
         if let LastWrite::Complete(record) = &mut write.last_write {
             let has_body = record.body().is_some();
             if has_body && self.bytes() + record.response_bytes() > MAX_RESPONSE_BYTES {
-                write.request.policy.metrics.unreplayable("backlog");
+                events::queued_without_response(&write.request);
                 *record = Arc::new(record.without_response());
             }
             bytes += record.response_bytes();

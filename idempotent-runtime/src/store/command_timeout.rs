@@ -6,7 +6,9 @@
     allow(dead_code, reason = "only Redis changes the timer")
 )]
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, pin::pin, time::Duration};
+
+use scopeguard::defer;
 
 use crate::clock::{self, Instant};
 
@@ -23,33 +25,38 @@ enum Timer {
 }
 
 /// Returns `None` if `command` gets no answer within `limit`. While its timer is paused, the command
-/// ends only if the circuit is open.
-pub(super) async fn with_timeout<F: Future + Unpin>(
+/// ends only if it `should_give_up`. Nested timeouts share one timer.
+pub(crate) async fn with_timeout<F: Future + Unpin>(
     limit: Duration,
     mut command: F,
-    is_circuit_open: impl Fn() -> bool,
+    should_give_up: impl Fn() -> bool,
 ) -> Option<F::Output> {
-    let answer = async {
+    let answer = pin!(async {
         let mut time_left = limit;
         loop {
             if let Some(answer) = clock::suspend_aware_timeout(time_left, &mut command).await {
                 return Some(answer);
             }
             time_left = match TIMER.with(Cell::get) {
-                Timer::Paused if !is_circuit_open() => limit,
+                Timer::Paused if !should_give_up() => limit,
                 Timer::RestartedAt(at) if at.elapsed() < limit => {
                     limit.saturating_sub(at.elapsed())
                 }
                 _ => return None,
             };
         }
-    };
+    });
+    if TIMER.try_with(Cell::get).is_ok() {
+        return answer.await;
+    }
     TIMER.scope(Cell::new(Timer::Running), answer).await
 }
 
-/// Stops the timer of the running command until [`restart`].
-pub(super) fn pause() {
+/// Stops the timer of the running command while it waits for its `turn`, and then restarts it.
+pub(super) async fn pause_for<T>(turn: impl Future<Output = T>) -> T {
     set(Timer::Paused);
+    defer! { restart() }
+    turn.await
 }
 
 /// Gives the running command its whole time again.

@@ -167,7 +167,7 @@ pub(crate) mod scan;
 pub(crate) mod claim_rules;
 pub(crate) mod journal_entry;
 pub(crate) mod probe;
-mod command_timeout;
+pub(crate) mod command_timeout;
 
 use std::{any::Any, future::pending, sync::Arc, time::Duration};
 

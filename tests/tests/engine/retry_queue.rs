@@ -119,6 +119,7 @@ async fn the_memory_of_waiting_responses_is_limited() {
     let link = FaultyStore::new(LeasedStore::new()).yielding();
     let runtime = build(link.clone());
     let one = app(runtime.clone());
+    let (log, _log_guard) = Log::begin();
     link.down(Fault::Fail);
     for n in 0..100 {
         let reply = send(&one, keyed("/", &format!("k{n}"), "")).await;
@@ -148,6 +149,7 @@ async fn the_memory_of_waiting_responses_is_limited() {
         assert!((60..=64).contains(&replayed), "{replayed}");
         let dropped = format!("{{reason=\"backlog\",route=\"/\"}} {}", 100 - replayed);
         assert!(recorder.handle().render().contains(&dropped));
+        assert_eq!(log.with("too many responses wait").len(), 100 - replayed);
         link.heal();
         runtime.drain(Duration::from_mins(1)).await.unwrap();
     }

@@ -23,7 +23,7 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
     let (proxy, url) = proxied(&server);
     let store = store_at(&url).await;
     // At the first record, the server does not know the script yet.
-    for (n, trips, bytes) in [(0, 3, 100), (1, 2, 100), (2, 2, 5_000), (3, 2, 16 << 10)] {
+    for (n, trips, bytes) in [(0, 3, 100), (1, 2, 100), (2, 2, 5_000), (3, 2, 100)] {
         let client = Client {
             store: &store,
             key: key(n),
@@ -41,6 +41,24 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
         assert_eq!(replayed, ClaimOutcome::Completed(record(bytes)));
         assert_eq!(proxy.round_trips() - before, 1, "replay {n}");
     }
+}
+
+#[tokio::test]
+async fn a_replay_of_16_kib_needs_one_round_trip() {
+    let server = RedisServer::start();
+    let (proxy, url) = proxied(&server);
+    let client = Client {
+        store: &store_at(&url).await,
+        key: key(1),
+    };
+    client
+        .complete(Token::unique(), record(16 << 10))
+        .await
+        .unwrap();
+    let before = proxy.round_trips();
+    let replayed = client.claim(claim(Token::unique())).await.unwrap();
+    assert_eq!(replayed, ClaimOutcome::Completed(record(16 << 10)));
+    assert_eq!(proxy.round_trips() - before, 1);
 }
 
 #[tokio::test]

@@ -86,6 +86,18 @@ impl SlowLink {
         join!(writes, journal, count).2
     }
 
+    /// A service whose responses have 200 kB.
+    fn reports(&self) -> (IdempotencyRuntime, Router) {
+        #[idempotent]
+        async fn report() -> Vec<u8> {
+            vec![b'x'; 200_000]
+        }
+        let runtime = IdempotencyRuntime::builder(Caller::shared());
+        let runtime = runtime.store(self.store.clone()).build().unwrap();
+        let app = Router::new().route("/", post(report));
+        (runtime.clone(), app.layer(Extension(runtime)))
+    }
+
     fn megabytes_sent(&self) -> usize {
         statistic(&self.server, "total_net_output_bytes") / MEGABYTE
     }
@@ -196,18 +208,26 @@ async fn only_a_few_large_records_are_read_at_a_time_and_the_other_commands_are_
 /// Each round trip fits into `store_timeout`, but two do not.
 #[tokio::test]
 async fn a_slow_server_replays_a_large_record() {
-    #[idempotent]
-    async fn report() -> Vec<u8> {
-        vec![b'x'; 30_000]
-    }
     let link = SlowLink::new().await;
-    let runtime = IdempotencyRuntime::builder(Caller::shared());
-    let runtime = runtime.store(link.store.clone()).build().unwrap();
-    let app = Router::new()
-        .route("/", post(report))
-        .layer(Extension(runtime.clone()));
+    let (runtime, app) = link.reports();
     send(&app, keyed("/", "k", "")).await.assert_fresh(200);
     runtime.drain(HOUR).await.unwrap();
     link.proxy.delay(Duration::from_millis(550));
+    send(&app, keyed("/", "k", "")).await.assert_replayed(200);
+}
+
+#[tokio::test]
+async fn a_response_waits_for_the_turn_of_its_record_but_not_for_ever() {
+    let link = SlowLink::new().await;
+    let (runtime, app) = link.reports();
+    // These writes fill the limit, and are not polled again.
+    let mut writes = join_all((0..4).map(|n| link.write_record(n)));
+    assert!((&mut writes).now_or_never().is_none());
+    let began = Instant::now();
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+    assert!(began.elapsed() >= Duration::from_secs(4));
+
+    writes.await;
+    runtime.drain(HOUR).await.unwrap();
     send(&app, keyed("/", "k", "")).await.assert_replayed(200);
 }

@@ -148,6 +148,10 @@ type Stored = (Option<Vec<u8>>, i64);
 /// large replay needs up to three round trips, and gets a 503 if it has waited for its turn for four
 /// seconds. Journals never wait, so a flood of large journals can still delay other commands.
 ///
+/// So at a round trip of 30 ms, a process writes about 110 MB/s of large records, and reads half as
+/// much. If they come faster, a response waits for the turn of its record, for up to four seconds.
+/// If the process dies while a record waits, a retry runs a plain handler again.
+///
 /// # What is stored
 ///
 /// Each request has one key, `<namespace>:{<tag>}:<64 hexadecimal

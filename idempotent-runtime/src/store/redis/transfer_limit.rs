@@ -48,10 +48,8 @@ impl TransferLimit {
     /// The wait does not count towards `store_timeout`.
     pub(super) async fn acquire(&self, bytes: usize) -> TransferPermit {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.max_bytes);
-        command_timeout::pause();
-        let permit = Arc::clone(&self.free_bytes).acquire_many_owned(bytes).await;
-        command_timeout::restart();
-        TransferPermit(permit.ok())
+        let permit = Arc::clone(&self.free_bytes).acquire_many_owned(bytes);
+        TransferPermit(command_timeout::pause_for(permit).await.ok())
     }
 }
 
