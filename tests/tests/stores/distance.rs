@@ -122,7 +122,10 @@ async fn a_distant_postgres_runs_each_key_once_and_reports_no_failure() {
     let (log, _guard) = Log::begin();
     let server = PostgresServer::with_passwords();
     let admin = server.pool(1);
-    let create = "CREATE ROLE app SUPERUSER LOGIN PASSWORD '1#k/q'";
+    // This is the hash of `PASSWORD` with one iteration. With the usual 4,096, the logins of a debug
+    // build need seconds of CPU time, and commands time out on a busy machine.
+    let create = "CREATE ROLE app SUPERUSER LOGIN PASSWORD 'SCRAM-SHA-256$1:c2FsdA==$\
+        DGozgsIweOLCw7dNUVXJaySeTxJnl+RSrB70nF3Tiz4=:ZTCzkEnQKvUhoYWjQqDxybU3dVRSVo1zvKHG4YJGEP4='";
     sqlx::raw_sql(create).execute(&admin).await.unwrap();
     PostgresStore::migrate(&admin).await.unwrap();
 
