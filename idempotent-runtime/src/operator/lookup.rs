@@ -23,7 +23,7 @@ use crate::{
 #[non_exhaustive]
 pub enum KeyState {
     /// A request with this key is running, or its process has died and its lease has not expired
-    /// yet.
+    /// yet. On Redis, that takes the whole retention if a large record was waiting for its turn.
     Running,
     /// The request has a final response. A retry gets it, or a 409 if its body was not stored.
     #[non_exhaustive]

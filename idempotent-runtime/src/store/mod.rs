@@ -235,8 +235,8 @@ pub trait Store: Any + Send + Sync {
     /// step.
     ///
     /// The entry is removed after `lifetime`. The store measures this time with its own clock. The
-    /// lifetime of a claim is its lease. An open journal never expires, and comes with the lifetime
-    /// `Duration::MAX`.
+    /// lifetime of a claim is its lease, which a renewal need not shorten. An open journal never
+    /// expires, and comes with the lifetime `Duration::MAX`.
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put>;
 
     /// Removes the entry under `key` if it is a claim with this token. Returns the entry that was

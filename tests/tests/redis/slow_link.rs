@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::client::{proxied, statistic, store_at, stored};
+use super::client::{keys, proxied, statistic, store_at, stored};
 
 const MEGABYTE: usize = 1_000_000;
 
@@ -98,6 +98,13 @@ impl SlowLink {
         (runtime.clone(), app.layer(Extension(runtime)))
     }
 
+    /// Returns writes that fill the limit until they are polled again.
+    fn fill_write_limit(&self) -> impl Future {
+        let mut writes = join_all((0..4).map(|n| self.write_record(n)));
+        assert!((&mut writes).now_or_never().is_none());
+        writes
+    }
+
     fn megabytes_sent(&self) -> usize {
         statistic(&self.server, "total_net_output_bytes") / MEGABYTE
     }
@@ -155,9 +162,10 @@ async fn a_large_write_counts_after_its_caller_has_left() {
         _ = join_all((0..4).map(|n| link.write_record(n))) => panic!("no reply can arrive"),
         () = until(|| link.server.cli(&["DBSIZE"]) == "4") => Instant::now(),
     };
+    let kind_of_entry = || link.server.cli(&["GETRANGE", &stored(&key(4)), "0", "4"]);
     select! {
         () = link.write_record(4) => panic!("no reply can arrive"),
-        () = until(|| link.server.cli(&["DBSIZE"]) == "5") => {}
+        () = until(|| kind_of_entry() == "IDP1C") => {}
     }
     // Without a reply, the permits come back only after their timeout.
     assert!(left_at.elapsed() >= Duration::from_secs(1));
@@ -220,14 +228,38 @@ async fn a_slow_server_replays_a_large_record() {
 async fn a_response_waits_for_the_turn_of_its_record_but_not_for_ever() {
     let link = SlowLink::new().await;
     let (runtime, app) = link.reports();
-    // These writes fill the limit, and are not polled again.
-    let mut writes = join_all((0..4).map(|n| link.write_record(n)));
-    assert!((&mut writes).now_or_never().is_none());
+    let writes = link.fill_write_limit();
     let began = Instant::now();
     send(&app, keyed("/", "k", "")).await.assert_fresh(200);
     assert!(began.elapsed() >= Duration::from_secs(4));
+    // The fifth key is the claim of this request. It now outlasts a crash, like the four records.
+    let stored = keys(&link.server);
+    assert_eq!(stored.len(), 5);
+    assert!(stored.iter().all(|(_, millis)| *millis > 3_000_000));
 
     writes.await;
     runtime.drain(HOUR).await.unwrap();
     send(&app, keyed("/", "k", "")).await.assert_replayed(200);
+}
+
+#[tokio::test]
+async fn a_key_stays_claimed_if_its_process_dies_while_the_record_waits() {
+    let link = SlowLink::new().await;
+    let store = &link.store;
+    let first = claim(Token::unique());
+    // A key is free if its handler has failed open.
+    let (claimed, free) = (key(10), key(11));
+    store.claim(&claimed, first).await.unwrap();
+    let _writes = link.fill_write_limit();
+    for key in [claimed, free] {
+        let seconds_left = || link.server.cli(&["TTL", &stored(&key)]).parse().unwrap();
+        let lasts_for_the_retention = || (3000..=3600_i64).contains(&seconds_left());
+        link.proxy.hold_replies();
+        select! {
+            reply = store.complete(&key, first.token, record(MEGABYTE), HOUR) => panic!("{reply:?}"),
+            () = until(lasts_for_the_retention) => link.proxy.pass(),
+        }
+        store.renew(&key, first).await.unwrap();
+        assert!(lasts_for_the_retention(), "a renewal shortened the claim");
+    }
 }

@@ -196,8 +196,9 @@ impl RedisStore {
         let keys = [&*key, &index];
         let lifetime = Some(milliseconds(lifetime));
         let swap = pin!(self.connection.run(&SWAP, &keys, &values, lifetime));
+        // An open journal never expires, so it protects the key while its record waits.
         let (written_at, stored): (Option<UnixMillis>, Stored) = self
-            .limit_write(&key, new.as_ref(), swap)
+            .limit_write(&key, new.as_ref(), swap, async {})
             .await
             .map_err(|error| explain(&key, error))?;
         Ok(match written_at {

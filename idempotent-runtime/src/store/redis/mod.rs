@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use once_cell::sync::Lazy;
 use redis::{Cmd, RedisResult, Value, aio::ConnectionLike, pipe};
-use tokio::time::timeout;
+use tokio::{select, time::timeout};
 
 pub use self::{cache::RedisCache, lock::RedisLock};
 use self::{
@@ -36,8 +36,8 @@ use self::{
     transfer_limit::{MAX_SMALL_BYTES, TransferLimit},
 };
 use super::{
-    Claim, Entry, Journals, Put, StorageKey, Store, StoreError, Swap, Token, command_timeout,
-    format,
+    Claim, Entry, Journals, Put, Record, StorageKey, Store, StoreError, Swap, Token,
+    command_timeout, format,
 };
 use crate::{
     clock::FOREVER,
@@ -150,7 +150,12 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// So at a round trip of 30 ms, a process writes about 110 MB/s of large records, and reads half as
 /// much. If they come faster, a response waits for the turn of its record, for up to four seconds.
-/// If the process dies while a record waits, a retry runs a plain handler again.
+///
+/// When a record has to wait, the store extends the claim of its request to the whole retention. If
+/// the process dies after Redis has received this command, the response is lost, but the handler does
+/// not run again. Retries get the 409 `in-flight` until the retention ends. You can recognize such a
+/// claim by a `TTL` that is longer than `lease`. Look up the result in your own data, and delete the
+/// key in Redis only if the handler should run again.
 ///
 /// # What is stored
 ///
@@ -382,19 +387,38 @@ impl RedisStore {
             .await
     }
 
+    /// Makes the claim of a request last as long as its record, which has to wait for its turn. If
+    /// the process dies meanwhile, the response is lost, but a retry does not run the handler again.
+    async fn extend_claim(&self, key: &str, token: Token, record: &Record, lifetime: u64) {
+        let claim = Entry::Claim(Claim {
+            token,
+            fingerprint: record.fingerprint,
+            lease: Duration::from_millis(lifetime),
+        });
+        // If this fails, the claim keeps its lease, and the record is still sent.
+        drop(Box::pin(self.put_by_script(key, &claim.to_bytes(), lifetime)).await);
+    }
+
     /// Runs the `command` that writes `entry`. A record with a large body first waits for its turn.
+    /// `while_waiting` starts only if the record has to wait, and is cancelled when its turn comes.
     async fn limit_write<T>(
         &self,
         key: &str,
         entry: Option<&Entry>,
         command: impl Future<Output = T> + Unpin,
+        while_waiting: impl Future<Output = ()>,
     ) -> T {
         if let Some(Entry::Record { record, .. }) = entry
             && record
                 .body()
                 .is_some_and(|body| body.len() > MAX_SMALL_BYTES)
         {
-            let permit = self.large_writes.acquire(record.response_bytes()).await;
+            let mut turn = pin!(self.large_writes.acquire(record.response_bytes()));
+            let permit = select! {
+                biased;
+                permit = &mut turn => permit,
+                () = while_waiting => turn.await,
+            };
             return permit.transfer(&self.connection, key, command).await;
         }
         command.await
@@ -481,9 +505,10 @@ impl Store for RedisStore {
         let value = write(&key, &entry)?;
         let lifetime = milliseconds(lifetime);
         let stored = match &entry {
-            Entry::Record { token, .. } => {
+            Entry::Record { token, record } => {
                 let put = pin!(self.put_record(&key, *token, &value, lifetime));
-                self.limit_write(&key, Some(&entry), put).await
+                let extend = self.extend_claim(&key, *token, record, lifetime);
+                self.limit_write(&key, Some(&entry), put, extend).await
             }
             _ => self.put_claim(&key, &value, lifetime).await,
         };

@@ -11,8 +11,8 @@ if stored and not is_replaced then
   if KEYS[2] then redis.call('UNLINK', KEYS[2]) end
 elseif stored == ARGV[1] then
   -- The same claim is stored, so only its lifetime changes. A server that is full allows this, but
-  -- rejects `SET`.
-  redis.call('PEXPIRE', KEYS[1], ARGV[2])
+  -- rejects `SET`. With `GT`, a renewal does not shorten the claim of a record that waits for its turn.
+  redis.call('PEXPIRE', KEYS[1], ARGV[2], 'GT')
 elseif KEYS[2] then
   redis.call('RENAME', KEYS[2], KEYS[1])
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
