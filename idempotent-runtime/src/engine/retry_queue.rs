@@ -37,9 +37,11 @@ const WRITE_OVERHEAD: usize = 1400;
 /// With this many pending writes, the claim of a request that never ran is left to expire. Clients
 /// that disconnect can cause any number of such claims, and must not fill the queue.
 const MAX_UNUSED_CLAIMS: usize = 10_000;
-/// This many records and this many releases are sent at the same time, so that a store is not
-/// overloaded after an outage.
+/// This many writes of each kind are sent at the same time, so that a store is not overloaded after
+/// an outage. The kinds are small records, large records and releases.
 const MAX_CONCURRENT_WRITES: usize = 32;
+/// A larger record may keep its permit for seconds, because `RedisStore` makes it wait for its turn.
+const MAX_SMALL_RECORD_BYTES: usize = 16 << 10;
 /// The first backoff before a write is sent again. It doubles with each attempt.
 const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// The longest backoff before a write is sent again, while at most a thousand writes are pending.
@@ -63,8 +65,9 @@ pub(super) struct PendingWrite {
 /// Sends each pending write in a task of its own.
 pub(super) struct RetryQueue {
     pub(super) tasks: TaskTracker,
-    /// A record never waits behind releases, because its claim could expire meanwhile.
-    record_permits: Semaphore,
+    /// A record never waits behind writes of another kind, because its claim could expire meanwhile.
+    small_record_permits: Semaphore,
+    large_record_permits: Semaphore,
     release_permits: Semaphore,
     bytes: AtomicUsize,
 }
@@ -73,7 +76,8 @@ impl Default for RetryQueue {
     fn default() -> Self {
         Self {
             tasks: TaskTracker::new(),
-            record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
+            small_record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
+            large_record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
             release_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
             bytes: AtomicUsize::new(0),
         }
@@ -146,10 +150,12 @@ impl PendingWrite {
 
         let began = clock::now();
         let lifetime = self.last_write.lifetime(&request);
-        let permits = if is_release {
-            &queue.release_permits
-        } else {
-            &queue.record_permits
+        let permits = match &self.last_write {
+            LastWrite::Complete(record) if record.response_bytes() > MAX_SMALL_RECORD_BYTES => {
+                &queue.large_record_permits
+            }
+            LastWrite::Complete(_) => &queue.small_record_permits,
+            LastWrite::Release => &queue.release_permits,
         };
         for failures in 1.. {
             let permit = self.acquire(permits).await;

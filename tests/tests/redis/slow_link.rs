@@ -263,3 +263,17 @@ async fn a_key_stays_claimed_if_its_process_dies_while_the_record_waits() {
         assert!(lasts_for_the_retention(), "a renewal shortened the claim");
     }
 }
+
+#[tokio::test]
+async fn a_small_record_overtakes_the_large_ones_in_the_retry_queue() {
+    let link = SlowLink::new().await;
+    let (_runtime, app) = link.reports();
+    let _writes = link.fill_write_limit();
+    // These responses fill the retry queue, so the next record is queued without its response.
+    join_all((0..340).map(|n| send(&app, keyed("/", &format!("k{n}"), "")))).await;
+    send(&app, keyed("/", "small", "")).await.assert_fresh(200);
+
+    let (_runtime, other_replica) = link.reports();
+    let retry = send(&other_replica, keyed("/", "small", "")).await;
+    assert_eq!(retry.problem(), "urn:idempotency:response-unavailable");
+}
