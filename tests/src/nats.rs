@@ -108,6 +108,15 @@ impl NatsServer {
             .join(format!("jetstream/$G/streams/{stream}/msgs"))
     }
 
+    /// The file that says which messages a durable consumer has delivered, and which of them are
+    /// acknowledged.
+    #[must_use]
+    pub fn position_file(&self, stream: &str, durable: &str) -> PathBuf {
+        self.dir
+            .path()
+            .join(format!("jetstream/$G/streams/{stream}/obs/{durable}/o.dat"))
+    }
+
     /// Kills the server.
     ///
     /// # Panics

@@ -147,6 +147,15 @@ macro_rules! payments {
                 settings: MessageBusSettings,
             ) -> Consumer<$db> {
                 let inbox = Inbox::new(self.pool.clone(), name).await.unwrap();
+                self.consumer_with(inbox, settings)
+            }
+
+            /// The same consumer with this inbox.
+            pub(crate) fn consumer_with(
+                &self,
+                inbox: Inbox<$db>,
+                settings: MessageBusSettings,
+            ) -> Consumer<$db> {
                 let (calls, gate) = (self.calls.clone(), Arc::clone(&self.gate));
                 let consumer = Consumer::new(inbox, settings).unwrap();
                 consumer.on(move |paid: Delivery<Paid>, mut tx| {

@@ -83,8 +83,13 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// [`endpoint_prefix`](crate::messages::MessageBusSettings::endpoint_prefix) comes before `billing`
 /// in all names.
 ///
-/// Missing streams are created on disk, with one replica and no limits. Existing streams and
-/// durable consumers are not changed, but checked.
+/// A crash of NATS can reset a durable consumer to the beginning of its stream. The sign of this is
+/// that no event is acknowledged, and the next one is older than the retention of the inbox. The
+/// process then logs an error and creates a new durable consumer, which skips the old events. It
+/// does not replace a durable consumer that you have created without a start time.
+///
+/// Missing streams are created on disk, with one replica and no limits. The settings of existing
+/// streams and durable consumers are not changed, but checked.
 /// [The guide](crate::guide::servers#nats) says what to set in production.
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
@@ -380,6 +385,9 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         let name = &self.nats.name;
         let filter = &subscription.filter;
         let jetstream = self.nats.connection.jetstream().await?;
+        let statistics = jetstream.client().statistics();
+        let connects = statistics.connects.load(Relaxed);
+        let is_interrupted = || statistics.connects.load(Relaxed) != connects;
         declare_failure_streams(&jetstream, name).await?;
         let durable = subscription
             .declare(&jetstream, self.nats.ack_wait, newest)
@@ -389,10 +397,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             attempts.failures = 0;
         }
         tracing::info!("the consumer `{name}` of this process handles the messages of `{filter}`");
-        let statistics = jetstream.client().statistics();
         let begun = clock::now();
-        let connects = statistics.connects.load(Relaxed);
-        let is_interrupted = || statistics.connects.load(Relaxed) != connects;
         let config = &durable.cached_info().config;
         let max_batch = usize::try_from(config.max_batch)
             .ok()
@@ -409,14 +414,17 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                     .available_permits()
                     .min(max_batch.unwrap_or(usize::MAX))
             };
-            let remember = |position| {
-                // After a new connection, the stream may have lost messages. `declare` checks that.
-                if !is_interrupted() {
-                    *newest = Some(position).max(*newest);
+            let accept = |position: Position| {
+                // After a new connection, NATS may have lost messages or the position of the
+                // durable consumer. `declare` must check that first.
+                if is_interrupted() {
+                    return !subscription.is_past_retention(position.time);
                 }
+                *newest = Some(position).max(*newest);
+                true
             };
             let prefix = subscription.prefix.as_deref();
-            let pull = pin!(self.pull(&durable, prefix, permits, count, remember));
+            let pull = pin!(self.pull(&durable, prefix, permits, count, accept));
             let interrupted = async {
                 while !is_interrupted() {
                     sleep(RECONNECT_POLL_INTERVAL).await;
@@ -459,13 +467,14 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
 
     /// Requests `count` messages, and starts a task for each. Each needs a free permit. Further
     /// messages would wait in the buffer of the client, where nothing reports their progress.
+    /// The pull ends before a message for which `accept` returns false.
     async fn pull(
         self: &Arc<Self>,
         durable: &PullConsumer,
         prefix: Option<&str>,
         permits: &Arc<Semaphore>,
         count: usize,
-        mut remember: impl FnMut(Position),
+        mut accept: impl FnMut(Position) -> bool,
     ) -> Outcome {
         let progress_interval = durable.cached_info().config.ack_wait / 3;
         let request = durable.batch().max_messages(count);
@@ -478,10 +487,13 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             let delivery = delivery?;
             missing = missing.saturating_sub(1);
             if let Ok(info) = delivery.info() {
-                remember(Position {
+                let position = Position {
                     sequence: info.stream_sequence,
                     time: info.published.into(),
-                });
+                };
+                if !accept(position) {
+                    return Ok(());
+                }
             }
             let permit = Arc::clone(permits).acquire_owned().await?;
             let received = Received::new(&delivery, prefix, &self.nats.find_id);

@@ -3,11 +3,11 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_nats::jetstream::{
-    Context,
+    Context, ErrorCode,
     consumer::{AckPolicy, DeliverPolicy, FromConsumer as _, Info, PullConsumer, pull},
     context::{CreateStreamErrorKind, RequestErrorKind},
     response::Response,
-    stream::{Config, ConsumerErrorKind, RetentionPolicy, Stream},
+    stream::{Config, ConsumerErrorKind, RawMessage, RetentionPolicy, Stream},
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -26,8 +26,8 @@ pub(super) struct Subscription {
     /// The part of a subject before the event type, with its final dot. `None` for retries.
     pub(super) prefix: Option<String>,
     durable_name: String,
-    /// A new durable consumer skips older messages. `None` for retries.
-    max_age: Option<Duration>,
+    /// `None` for retries, because their stream deletes each handled message.
+    inbox_retention: Option<Duration>,
     order: Order,
     contents: Contents,
     /// Created if no stream stores the subjects.
@@ -58,9 +58,7 @@ impl Subscription {
         }
         Ok(Self {
             filter,
-            // An earlier durable consumer may have handled older events, which the inbox has
-            // forgotten. The last tenth of the retention is the time to catch up.
-            max_age: Some(inbox_retention / 10 * 9),
+            inbox_retention: Some(inbox_retention),
             prefix: Some(format!("{prefix}.")),
             durable_name,
             order,
@@ -76,7 +74,7 @@ impl Subscription {
             filter: retry_subject(name),
             prefix: None,
             durable_name: escape(name),
-            max_age: None,
+            inbox_retention: None,
             order: Order::Any,
             contents: Contents::Retries,
             stream: retry_stream(name),
@@ -132,23 +130,77 @@ impl Subscription {
                 tracing::error!("{problem}: publish the events since the restart of NATS again");
             } else {
                 tracing::error!("{problem}. It is created again, and repeats older messages");
-                let mut config =
-                    pull::Config::try_from_consumer_config(durable.cached_info().config.clone())
-                        .map_err(|error| Failure::permanent(error.to_string()))?;
-                config.deliver_policy = self.start(retention);
-                stream.delete_consumer(durable_name).await?;
-                durable = declare_durable(&stream, durable_name, config).await?;
+                durable = self.recreate(&stream, durable.cached_info()).await?;
             }
             *newest = None;
+        } else if self
+            .has_lost_position(jetstream, &stream, durable.cached_info())
+            .await?
+        {
+            tracing::error!(
+                "the durable consumer `{durable_name}` may have lost its position in a crash of \
+                 NATS, and would repeat events that the inbox has forgotten. It is created again, \
+                 and skips the events that are older than 90 % of the inbox's retention. If NATS \
+                 has not crashed, check in your own data whether these events were handled"
+            );
+            durable = self.recreate(&stream, durable.cached_info()).await?;
         }
         Ok(durable)
     }
 
+    /// True if the inbox may have forgotten an event of this time.
+    pub(super) fn is_past_retention(&self, time: impl Into<SystemTime>) -> bool {
+        self.inbox_retention
+            .is_some_and(|retention| time.into() + retention < clock::system_time())
+    }
+
+    /// Before 2.11.11 and 2.12.1, NATS empties the file of a durable consumer for each write. After a
+    /// crash at that moment, it delivers the whole stream again. This function returns false if
+    /// that is harmless, because the inbox still knows all these events.
+    async fn has_lost_position(
+        &self,
+        jetstream: &Context,
+        stream: &Stream,
+        durable: &Info,
+    ) -> Result<bool, Failure> {
+        // With another policy, an operator has created the durable consumer, and may want old events.
+        let DeliverPolicy::ByStartTime { start_time } = durable.config.deliver_policy else {
+            return Ok(false);
+        };
+        let stream = stream.cached_info();
+        let keeps_old_events = stream.config.retention == RetentionPolicy::Limits
+            && stream.state.messages > 0
+            && self.is_past_retention(stream.state.first_timestamp);
+        if !keeps_old_events || durable.ack_floor.consumer_sequence > 0 {
+            return Ok(false);
+        }
+        // NATS may already have answered a pull that the client had buffered during the crash.
+        let pending = durable.num_ack_pending as u64;
+        let sequence = durable.delivered.stream_sequence.saturating_sub(pending) + 1;
+        let next = first_message(jetstream, &durable.stream_name, &self.filter, sequence).await?;
+        Ok(next.is_some_and(|next| {
+            // A recent durable consumer may simply not have reached its first event yet.
+            let is_starting = next.time >= start_time && !self.is_past_retention(durable.created);
+            self.is_past_retention(next.time) && !is_starting
+        }))
+    }
+
+    /// Replaces the durable consumer with one that has the same settings, but a new start.
+    async fn recreate(&self, stream: &Stream, durable: &Info) -> Result<PullConsumer, Failure> {
+        let mut config = pull::Config::try_from_consumer_config(durable.config.clone())
+            .map_err(|error| Failure::permanent(error.to_string()))?;
+        config.deliver_policy = self.start(stream.cached_info().config.retention);
+        stream.delete_consumer(&self.durable_name).await?;
+        declare_durable(stream, &self.durable_name, config).await
+    }
+
     /// Where a durable consumer begins if it is created now.
     fn start(&self, retention: RetentionPolicy) -> DeliverPolicy {
+        // An earlier durable consumer may have handled older events, which the inbox has forgotten.
+        // The last tenth of the retention is the time to catch up.
+        let max_age = self.inbox_retention.map(|time| time / 10 * 9);
         // A work queue contains only unhandled messages, and allows no other start.
-        let oldest = self
-            .max_age
+        let oldest = max_age
             .filter(|_| retention != RetentionPolicy::WorkQueue)
             .and_then(|age| clock::system_time().checked_sub(age));
         match oldest {
@@ -184,6 +236,26 @@ async fn has_lost_messages(
     // An error usually means that the message was acknowledged or has expired.
     let stored = stream.get_raw_message(newest.sequence).await;
     Ok(stored.is_ok_and(|stored| stored.time > newest.time))
+}
+
+/// Returns the first message from `sequence` on whose subject matches `filter`.
+pub(super) async fn first_message(
+    jetstream: &Context,
+    stream: &str,
+    filter: &str,
+    sequence: u64,
+) -> Result<Option<RawMessage>, Failure> {
+    #[derive(Deserialize)]
+    struct Found {
+        message: RawMessage,
+    }
+    let subject = format!("STREAM.MSG.GET.{stream}");
+    let request = json!({ "seq": sequence, "next_by_subj": filter });
+    match jetstream.request(subject, &request).await? {
+        Response::Ok(Found { message }) => Ok(Some(message)),
+        Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => Ok(None),
+        Response::Err { error } => Err(error.into()),
+    }
 }
 
 async fn declare_durable(

@@ -8,20 +8,18 @@ use std::time::SystemTime;
 use async_nats::{
     HeaderName,
     jetstream::{
-        Context, ErrorCode,
+        Context,
         consumer::{DeliverPolicy, Info},
-        response::Response,
         stream::RawMessage,
     },
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use serde::Deserialize;
-use serde_json::json;
 
 use super::{
     connection::Connection,
     message::{Publishing, removal_advice},
     publisher::send,
+    topology::first_message,
 };
 use crate::{
     messages::outcome::{Failure, Outcome},
@@ -117,26 +115,6 @@ impl<'a> UnreadableSearch<'a> {
             .request(reply_subject, "+ACK".into())
             .await?;
         Ok(())
-    }
-}
-
-/// Returns the first message from `sequence` on whose subject matches `filter`.
-async fn first_message(
-    jetstream: &Context,
-    stream: &str,
-    filter: &str,
-    sequence: u64,
-) -> Result<Option<RawMessage>, Failure> {
-    #[derive(Deserialize)]
-    struct Found {
-        message: RawMessage,
-    }
-    let subject = format!("STREAM.MSG.GET.{stream}");
-    let request = json!({ "seq": sequence, "next_by_subj": filter });
-    match jetstream.request(subject, &request).await? {
-        Response::Ok(Found { message }) => Ok(Some(message)),
-        Response::Err { error } if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => Ok(None),
-        Response::Err { error } => Err(error.into()),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod consume;
 mod formats;
+mod position;
 mod publish;
 mod setup;
 mod unreadable;

@@ -1,6 +1,6 @@
 //! A NATS server for one test, and its streams.
 
-use std::{path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use async_nats::{
     HeaderMap,
@@ -36,6 +36,32 @@ impl TestStream {
             change(&self.server.messages_of("shop"));
             self.server.start_again();
         });
+        self.jetstream = connect(&self.url).await;
+    }
+
+    /// Kills and restarts the server. NATS 2.9 empties the file of a durable consumer before each
+    /// write. If the kill hits that moment, the file gets its earlier contents back.
+    pub(crate) async fn crash_and_keep_position(&mut self, name: &str) {
+        let file = self.server.position_file("shop", &durable_name(name));
+        let mut position = Vec::new();
+        eventually("the position is stored", async || {
+            position = fs::read(&file).unwrap_or_default();
+            !position.is_empty()
+        })
+        .await;
+        self.server.kill();
+        if fs::read(&file).unwrap().is_empty() {
+            fs::write(&file, position).unwrap();
+        }
+        self.server.start_again();
+        self.jetstream = connect(&self.url).await;
+    }
+
+    /// Kills and restarts the server, as if it had just emptied the file of the durable consumer.
+    pub(super) async fn crash_and_lose_position(&mut self, name: &str) {
+        self.server.kill();
+        fs::write(self.server.position_file("shop", &durable_name(name)), "").unwrap();
+        self.server.start_again();
         self.jetstream = connect(&self.url).await;
     }
 
