@@ -18,7 +18,7 @@ use sqlx::{PgPool, postgres::PgPoolOptions};
 use tokio::time::sleep;
 
 use crate::{
-    broker::{Broker, Ending, Running, Source},
+    broker::{Broker, Running, Source},
     nats::TestStream,
     payments::{Paid, Payments},
     rabbitmq::TestExchange,
@@ -263,7 +263,9 @@ async fn ten_thousand_events_have_one_effect_each_when_nats_and_the_consumer_are
                 broker.len("shop").await.unwrap() as usize > round * 1000
             })
             .await;
-            broker.restart(Ending::Kill).await;
+            // Without the position, this round would repeat all earlier rounds. That case has its
+            // own tests in `nats::position`.
+            broker.crash_and_keep_position("billing").await;
         }
         eventually("the consumer handles these events", async || {
             payments.handled().await > round * 1000
