@@ -34,6 +34,7 @@ struct ProbeProgress {
     /// The store can be read, even if the rest of the probe fails.
     is_readable: bool,
     /// A connection to this server has failed, and the probe tries again.
+    #[cfg(any(feature = "redis", feature = "postgres"))]
     is_retrying: bool,
     /// When the timeout of the probe has last begun again.
     restarted_at: Option<Instant>,
