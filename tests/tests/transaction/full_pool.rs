@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::{
+    FutureExt as _,
+    future::{join, join_all, join3},
+};
 use idempotent_tests::{
     http::{Reply, send, until},
     postgres::{PostgresDatabase, proxied},
@@ -40,8 +43,18 @@ async fn burst(service: &OrderService, orders: usize, millis: u64) -> Vec<Reply>
 async fn waiting_transactions_get_a_503_when_the_server_stops_under_load() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 2);
-    let service = OrderService::with_pool(pool).await;
+    let service = OrderService::with_pool(pool.clone()).await;
+
+    // While the requests arrive, a connection counts as idle although it is reserved for a query.
+    let in_use = join(pool.acquire(), pool.acquire()).await;
+    let mut query = Box::pin(pool.acquire());
+    assert!(query.as_mut().now_or_never().is_none());
+    drop(in_use);
+    until(|| pool.num_idle() == 2).await;
+
     let stop = async {
+        sleep(SECOND / 4).await;
+        drop(query);
         until(|| service.runs.count() >= 2).await;
         sleep(SECOND / 4).await;
         proxy.cut();
@@ -73,13 +86,25 @@ async fn a_waiting_transaction_keeps_a_connection_whose_replies_are_slow() {
 }
 
 #[tokio::test]
-async fn a_transaction_with_a_connection_does_not_give_up_with_the_others() {
+async fn a_transaction_whose_turn_has_come_does_not_give_up_with_the_others() {
+    succeeds_while_others_give_up(SECOND / 10).await;
+}
+
+#[tokio::test]
+async fn a_transaction_that_took_an_idle_connection_does_not_give_up_with_the_others() {
+    succeeds_while_others_give_up(SECOND * 3 / 2).await;
+}
+
+/// The only connection is in use for 1.25 s. The last request arrives after `delay`, and a hook of
+/// the pool holds it up until the others have failed.
+async fn succeeds_while_others_give_up(delay: Duration) {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 2);
     let gate = Arc::new(RwLock::new(()));
     let hook_gate = Arc::clone(&gate);
     let pool = PgPoolOptions::new()
         .max_connections(2)
+        .test_before_acquire(false)
         .before_acquire(move |_, _| {
             let gate = Arc::clone(&hook_gate);
             Box::pin(async move {
@@ -102,7 +127,7 @@ async fn a_transaction_with_a_connection_does_not_give_up_with_the_others() {
         drop(closed_gate);
     };
     let with_connection = async {
-        sleep(SECOND / 10).await;
+        sleep(delay).await;
         service.order("last", "tea", "succeed").await
     };
     let query = async {

@@ -245,8 +245,7 @@ impl PostgresPool {
     /// for a minute. So the transaction checks the server itself once its turn has come. If the
     /// server is gone, the rest of the queue fails with it, instead of one after the other.
     async fn acquire_for_transaction(&self) -> sqlx::Result<PoolConnection<Postgres>> {
-        // Before its turn, a caller can only have a connection that was idle at the first poll.
-        let has_no_connection = self.application.num_idle() == 0;
+        let idle = self.application.num_idle();
         // `unconstrained`, because a forced yield of Tokio would look like the turn.
         let mut acquired = pin!(unconstrained(self.application.acquire()));
         let turn = Arc::new(Turn(Notify::new()));
@@ -254,9 +253,12 @@ impl PostgresPool {
         if let Poll::Ready(connection) = acquired.as_mut().poll(&mut Context::from_waker(&waker)) {
             return connection;
         }
+        // Before its turn, a caller has a connection only if this poll has taken an idle one. It is
+        // not enough that one was idle, because the pool may have reserved it for another caller.
+        let has_connection = self.application.num_idle() < idle;
         select! {
             biased;
-            () = self.outage.notified(), if has_no_connection => return Err(sqlx::Error::PoolTimedOut),
+            () = self.outage.notified(), if !has_connection => return Err(sqlx::Error::PoolTimedOut),
             () = turn.0.notified() => {}
         }
 
