@@ -24,7 +24,8 @@ use tokio::net::TcpListener;
 const NAMESPACE: &str = "shop";
 
 /// How long the service waits for its clients, and then again for its own work. So it ends at most
-/// 24 s after the signal, within the 30 s of Kubernetes. For slower handlers, raise both times.
+/// 24 s after the signal, within the 30 s of Kubernetes. If a handler can take longer than 12 s,
+/// raise both times.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A shop on PostgreSQL. Each command needs the environment variable `DATABASE_URL`.
