@@ -4,7 +4,7 @@ use std::{net::TcpListener, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    ErrorKind, RedisStore,
+    ErrorKind, RedisStore, Settings,
     store::{StorageKey, StoreErrorKind, Token},
     testing,
 };
@@ -145,6 +145,27 @@ async fn requests_go_to_the_new_master_while_the_old_one_hangs() {
     timeout(Duration::from_secs(30), requests).await.unwrap();
     assert_eq!(replica.guarded(), [true; 20]);
     old.thaw();
+}
+
+/// The probe waits for the hanging master for longer than this grace period.
+#[tokio::test]
+async fn one_hanging_master_is_no_outage_even_with_a_short_grace_period() {
+    let cluster = RedisCluster::start();
+    let settings = Settings::default()
+        .store_timeout(Duration::from_millis(100))
+        .store_grace_period(Duration::from_millis(190));
+    let replica = Service::on([store(&cluster).await]).replica_with(settings);
+    cluster.nodes()[0].freeze();
+    // Sends requests until one has hit the hanging master, and another one a healthy master.
+    let mut statuses = Vec::new();
+    while !(statuses.contains(&503) && statuses.contains(&201)) {
+        let key = statuses.len().to_string();
+        let reply = replica.spawn_with("/open", &key, "x").await;
+        statuses.push(reply.unwrap().status.as_u16());
+        assert!(!replica.guarded().contains(&false), "{statuses:?}");
+        assert!(statuses.len() < 30, "{statuses:?}");
+    }
+    cluster.nodes()[0].thaw();
 }
 
 /// The old master still answers `PING`, but rejects each key with `CLUSTERDOWN`.

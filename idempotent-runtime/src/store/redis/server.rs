@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join;
 use redis::{
     Cmd, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, PushInfo,
     RedisConnectionInfo, RedisError, RedisResult, Value,
@@ -122,11 +123,18 @@ impl Link {
 /// True for a cluster whose masters all answer. After a timeout, its connection can be kept. After
 /// `CLUSTERDOWN` it cannot, because a master that is cut off still answers `PING`.
 pub(super) async fn reaches_all_masters(link: Option<&Link>) -> bool {
-    let Some(Link::Cluster(cluster)) = link else {
+    let Some(link @ Link::Cluster(cluster)) = link else {
         return false;
     };
     let ping = ask_masters(cluster, "PING", ResponsePolicy::AllSucceeded);
-    matches!(timeout(REUSE_TIMEOUT, ping).await, Ok(Ok(_)))
+    // A probe can time out while one master hangs, so it must know that the others answer.
+    let any_answer = async {
+        if link.answers().await {
+            probe::mark_reachable();
+        }
+    };
+    let replies = timeout(REUSE_TIMEOUT, join(ping, any_answer)).await;
+    matches!(replies, Ok((Ok(_), ())))
 }
 
 fn check_reason(old: Option<&Link>) -> CheckReason {
