@@ -149,6 +149,7 @@ mod tls;
 ))]
 mod server_url;
 mod error;
+mod detached;
 mod clock;
 mod random;
 

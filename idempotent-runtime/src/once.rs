@@ -9,7 +9,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     clock::FOREVER,
-    engine::{Admission, Detached, Engine, Lease, Policy, Rejection, Request, StoreClaim, admit},
+    detached::Detached,
+    engine::{Admission, Engine, Lease, Policy, Rejection, Request, StoreClaim, admit},
     error::describe_json_error,
     key::{Comparison, Fingerprint, Part, Scope, StorageKey},
 };

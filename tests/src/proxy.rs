@@ -17,7 +17,7 @@ use tokio::{
         TcpListener, TcpSocket, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::{mpsc as tokio_mpsc, watch},
+    sync::{Mutex, mpsc as tokio_mpsc, watch},
     task::JoinSet,
 };
 
@@ -101,6 +101,8 @@ struct Rules {
     stall_after: Option<Vec<u8>>,
     /// A new connection carries nothing for this time.
     handshake: Duration,
+    /// If set, new connections wait in a queue, and each one takes this time.
+    login_time: Option<Duration>,
 }
 
 /// A change of the rules, and a channel that confirms it.
@@ -127,10 +129,12 @@ impl Proxy {
             loss: None,
             stall_after: None,
             handshake: Duration::ZERO,
+            login_time: None,
         };
         let connection = Connection {
             number: 0,
             rules: Arc::new(watch::Sender::new(rules)),
+            login_queue: Arc::default(),
             connections: Arc::default(),
             round_trips: Arc::default(),
             pings: Arc::default(),
@@ -163,14 +167,25 @@ impl Proxy {
         }
     }
 
-    /// Starts a proxy that puts the server one `round_trip` away. A new connection needs three more
-    /// round trips, as TCP and TLS do.
+    /// Starts a proxy at a [distance](Self::set_distance) from the server.
     #[must_use]
     pub fn distant(server: SocketAddr, round_trip: Duration) -> Self {
         let proxy = Self::to(server);
-        proxy.delay(round_trip);
-        proxy.change(move |rules| rules.handshake = round_trip * 3);
+        proxy.set_distance(round_trip);
         proxy
+    }
+
+    /// Puts the server one `round_trip` away. A new connection needs three more round trips, as TCP
+    /// and TLS do.
+    pub fn set_distance(&self, round_trip: Duration) {
+        self.delay(round_trip);
+        self.change(move |rules| rules.handshake = round_trip * 3);
+    }
+
+    /// Serves one new connection after the other, at this rate. A login costs its time even if its
+    /// client has left. The queue stands still while [replies are held](Self::hold_replies).
+    pub fn limit_logins(&self, per_second: u32) {
+        self.change(move |rules| rules.login_time = Some(Duration::from_secs(1) / per_second));
     }
 
     /// The address for clients.
@@ -377,6 +392,7 @@ async fn accept(listener: Option<&TcpListener>) -> TcpStream {
 struct Connection {
     number: usize,
     rules: Arc<watch::Sender<Rules>>,
+    login_queue: Arc<Mutex<()>>,
     connections: Arc<AtomicUsize>,
     round_trips: Arc<AtomicUsize>,
     pings: Arc<AtomicUsize>,
@@ -394,8 +410,16 @@ struct Dialogue {
 impl Connection {
     async fn run(self, client: TcpStream) {
         let Rules {
-            server, handshake, ..
+            server,
+            handshake,
+            login_time,
+            ..
         } = *self.rules.borrow();
+        if let Some(login_time) = login_time {
+            let _turn = self.login_queue.lock().await;
+            self.wait_while(Network::HoldingReplies).await;
+            tokio::time::sleep(login_time).await;
+        }
         if !handshake.is_zero() {
             tokio::time::sleep(handshake).await;
         }

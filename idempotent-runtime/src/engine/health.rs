@@ -10,8 +10,9 @@ use std::{
 
 use tokio::sync::Mutex;
 
-use super::{Engine, detached::Detached};
+use super::Engine;
 use crate::{
+    detached::Detached,
     error::StoreError,
     key::{Fingerprint, StorageKey},
     random,

@@ -33,7 +33,6 @@ mod health;
 mod purge;
 mod activity;
 mod events;
-mod detached;
 
 use std::{
     iter,
@@ -56,7 +55,6 @@ pub(crate) use self::response::read_ready_body;
 pub(crate) use self::{activity::Activity, admit::try_admit};
 pub(crate) use self::{
     admit::admit,
-    detached::Detached,
     key_holder::KeyHolder,
     lease::Lease,
     lease_renewal::RunningClaim,

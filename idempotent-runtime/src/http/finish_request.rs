@@ -18,7 +18,8 @@ use tower_service::Service;
 
 use crate::{
     clock::{self, Instant},
-    engine::{Detached, Engine},
+    detached::Detached,
+    engine::Engine,
 };
 
 /// How long the middleware of a dropped request may run after its handler has ended.

@@ -9,6 +9,7 @@ use std::{
         atomic::{AtomicU32, Ordering},
     },
     thread,
+    time::Duration,
 };
 
 use idempotent_runtime::PostgresStore;
@@ -282,6 +283,13 @@ pub fn proxied(url: &str, connections: u32) -> (Proxy, PgPool) {
         .and_then(|()| url.set_port(Some(address.port())))
         .expect("the address has a host");
     (proxy, pool(&url, connections))
+}
+
+/// A new pool like `pool`, whose callers wait for a connection only for this time.
+#[must_use]
+pub fn with_acquire_timeout(pool: &PgPool, timeout: Duration) -> PgPool {
+    let options = pool.options().clone().acquire_timeout(timeout);
+    options.connect_lazy_with(pool.connect_options().as_ref().clone())
 }
 
 /// From now on, an insert into `table` gives all claims to another request. So a handler loses its

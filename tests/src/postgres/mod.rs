@@ -5,6 +5,8 @@ mod database;
 mod server;
 
 pub use self::{
-    database::{PARTITIONS, PostgresDatabase, proxied, steal_claims_on_insert},
+    database::{
+        PARTITIONS, PostgresDatabase, proxied, steal_claims_on_insert, with_acquire_timeout,
+    },
     server::PostgresServer,
 };

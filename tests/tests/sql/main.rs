@@ -25,6 +25,8 @@ mod outage;
 #[cfg(feature = "servers")]
 mod stall;
 #[cfg(feature = "servers")]
+mod slow_database;
+#[cfg(feature = "servers")]
 mod connections;
 #[cfg(feature = "servers")]
 mod serializable;

@@ -3,7 +3,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use idempotent_runtime::{
     PostgresStore,
     store::{Store as _, Token},
@@ -11,9 +11,8 @@ use idempotent_runtime::{
 use idempotent_tests::{
     postgres::{PostgresServer, proxied},
     store::{Commands as _, claim, key},
-    wait::eventually,
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::stores::{self, set_standby};
 
@@ -74,7 +73,12 @@ async fn a_failover_or_an_outage_after_a_stall_frees_the_whole_pool() {
         proxy.redirect(([127, 0, 0, 1], new.port()).into());
         if is_down {
             proxy.stall();
+            sleep(Duration::from_secs(3)).await;
+            proxy.strand();
+            proxy.pass();
         }
-        eventually("the pool is free", async || pool.size() <= 4).await;
+        let whole_pool = try_join_all((0..35).map(|_| pool.acquire()));
+        let whole_pool = timeout(Duration::from_secs(15), whole_pool).await;
+        whole_pool.expect("the pool is free").unwrap();
     }
 }

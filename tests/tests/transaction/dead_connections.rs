@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use idempotent_tests::{
     http::{Outcome::Fresh, until},
     log::Log,
-    postgres::{PostgresDatabase, proxied},
+    postgres::{PostgresDatabase, proxied, with_acquire_timeout},
     proxy::{Proxy, Then},
 };
 use tokio::time::timeout;
@@ -56,11 +56,26 @@ async fn a_commit_without_an_answer_blocks_no_place_in_the_pool() {
 /// Otherwise each duplicate would wait for a time limit of its own, one after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicates_are_rejected_together() {
-    let (service, proxy, _database) = behind_proxy(2).await;
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 2);
+    let pool = with_acquire_timeout(&pool, Duration::from_secs(3));
+    let service = OrderService::with_pool(pool).await;
     proxy.stall();
     let duplicates = join_all((0..20).map(|_| service.order("k", "tea", "succeed")));
     let replies = timeout(Duration::from_secs(8), duplicates).await.unwrap();
     assert!(replies.iter().all(|reply| reply.status == 503));
+}
+
+#[tokio::test]
+async fn a_silent_begin_ends_soon_after_the_timeout_of_the_pool() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 1);
+    let pool = with_acquire_timeout(&pool, Duration::from_secs(3));
+    let service = OrderService::with_pool(pool).await;
+    proxy.stall_after(b"BEGIN");
+    let order = service.order("k", "tea", "succeed");
+    let reply = timeout(Duration::from_secs(20), order).await.unwrap();
+    reply.assert_fresh(503);
 }
 
 /// For example while `VACUUM FULL` locks the table.

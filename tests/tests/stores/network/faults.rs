@@ -1,5 +1,6 @@
 //! The rows of the table. While the server works, no finished request may run again. While it is
-//! gone, no request may wait for it.
+//! gone, no request may wait for it, except that a transaction waits for its pool. When it is back, the
+//! store must not prolong the outage.
 
 use std::{iter, thread, time::Duration};
 
@@ -192,6 +193,37 @@ pub(super) async fn replies_are_late(fixture: Fixture) {
     fixture.assert_works(OPEN).await;
 }
 
+/// Five requests arrive each second, and the server accepts two logins a second. So a store that
+/// logs in for each slow request never catches up.
+pub(super) async fn a_pause_ends_while_logins_are_slow(fixture: Fixture) {
+    const PAUSE: Duration = Duration::from_secs(6);
+    const RECOVERY: Duration = Duration::from_secs(5);
+    fixture.finish_requests(REQUIRED).await;
+    fixture.replica.fill_pool().await;
+    fixture.proxy.limit_logins(2);
+    let logins = fixture.proxy.connections();
+    let pause = async {
+        fixture.proxy.hold_replies();
+        sleep(PAUSE).await;
+        fixture.proxy.pass();
+    };
+    let orders = (0..70).map(async |number| {
+        let sent_at = SECOND * number / 5;
+        sleep(sent_at).await;
+        let key = format!("new-{number}");
+        let outcome = fixture.replica.order(REQUIRED, &key).await.outcome();
+        let runs = fixture.runs_of(&key);
+        let is_rejected = matches!((&outcome, runs), (Fresh(409 | 503), 0));
+        if !is_rejected || sent_at >= PAUSE + RECOVERY {
+            assert_eq!((outcome, runs), (Fresh(200), 1), "sent after {sent_at:?}");
+        }
+    });
+    join(pause, join_all(orders)).await;
+    let logins = fixture.proxy.connections() - logins;
+    assert!(logins <= 25, "{logins} logins");
+    fixture.assert_works(REQUIRED).await;
+}
+
 /// Closes all connections after the server has got a command with these bytes, and refuses new
 /// connections for a second.
 async fn cut_after(fixture: &Fixture, command: &str, send_command: impl FnOnce()) {
@@ -281,7 +313,8 @@ pub(super) async fn new_connections_are_refused_and_open_ones_are_silent(fixture
 
 /// Sends a hundred requests a second. Each must get a 503 or fail open while the outage lasts.
 async fn assert_nobody_waits(fixture: &Fixture) {
-    /// This is less than the 30 s after which the pool gives up by itself.
+    /// This is less than the 30 s after which a pool gives up by itself. Only the pool of the
+    /// variant `transaction` gives up sooner.
     const MAX_OUTAGE: Duration = Duration::from_secs(15);
     let orders = (0..300).map(async |number| {
         sleep(SECOND * number / 100).await;

@@ -362,7 +362,12 @@ impl Replica {
                 on_postgres(PostgresStore::connect(&url, NAMESPACE).await.unwrap())
             }
             Variant::SharedPool | Variant::Transaction | Variant::OwnTransaction => {
-                let pool = PgPoolOptions::new().connect_lazy(&url).unwrap();
+                let mut options = PgPoolOptions::new();
+                if variant == Variant::Transaction {
+                    // In an outage, a transaction can wait for this time.
+                    options = options.acquire_timeout(Duration::from_secs(10));
+                }
+                let pool = options.connect_lazy(&url).unwrap();
                 // The application has used three of its ten connections.
                 drop(join_all([(); 3].map(|()| pool.acquire())).await);
                 on_postgres(PostgresStore::new(pool, NAMESPACE).await.unwrap())

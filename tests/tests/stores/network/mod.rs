@@ -30,6 +30,7 @@ table! {
         new_connections_hang_and_open_ones_pause,
         new_connections_fail_and_slow_ones_pause,
         replies_are_late,
+        a_pause_ends_while_logins_are_slow,
         a_short_outage_hits_a_record,
         the_server_stops_while_requests_keep_arriving,
         new_connections_are_refused_and_open_ones_are_silent,

@@ -5,17 +5,20 @@ use std::{fmt, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use sqlx::{PgPool, Postgres, pool::PoolConnection, postgres::PgConnectOptions};
 use tokio::{
-    sync::Mutex as AsyncMutex,
-    time::{sleep, timeout},
+    select,
+    sync::{Mutex as AsyncMutex, Semaphore},
+    time::sleep,
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::supervision::{CONNECT_TIMEOUT, IDLE_POLL_INTERVAL, is_full, supervise};
+use super::supervision::{
+    CONNECT_TIMEOUT, ExtraLogin, IDLE_POLL_INTERVAL, acquire_detached, is_full,
+};
 use crate::clock::{self, Instant};
 
 /// `sqlx` looks for idle connections at this interval, so one may stay for twice this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// For this time after a failed login, callers share the connections that the pool has. During a
+/// For this time after a failed or slow login, callers share the open connections. During a
 /// login, `sqlx` would not notice that one of them has become idle. Remove the backoff when this is
 /// fixed: <https://github.com/transact-rs/sqlx/issues/2848>
 const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
@@ -29,6 +32,10 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 pub(super) struct OwnPool {
     application: PgPool,
     pub(super) max_connections: u32,
+    extra_login: ExtraLogin,
+    /// Limits the calls to the pool, which outlive callers that give up. It has a permit for each
+    /// place in the pool. So while one connection is open, hanging logins cannot take all permits.
+    acquire_permits: Arc<Semaphore>,
     /// `None` until a connection is needed.
     opened: Mutex<Option<Opened>>,
     last_failed_login: Mutex<Option<Instant>>,
@@ -44,10 +51,12 @@ struct Opened {
 }
 
 impl OwnPool {
-    pub(super) fn new(application: PgPool, max_connections: u32) -> Self {
+    pub(super) fn new(application: PgPool, max_connections: u32, extra_login: ExtraLogin) -> Self {
         Self {
             application,
             max_connections,
+            extra_login,
+            acquire_permits: Arc::new(Semaphore::new(max_connections as usize)),
             opened: Mutex::default(),
             last_failed_login: Mutex::default(),
             turn: AsyncMutex::default(),
@@ -65,25 +74,36 @@ impl OwnPool {
                     sleep(IDLE_POLL_INTERVAL).await;
                 }
             }
-            let acquired = supervise(&pool, || pool.acquire());
-            if !is_full(&pool) {
-                let acquired = acquired.await;
-                if acquired.is_err() {
-                    *self.last_failed_login.lock() = Some(clock::now());
-                    if has_connection(&pool) {
-                        continue;
-                    }
-                }
-                return acquired;
+            let acquired = async {
+                let permit = Arc::clone(&self.acquire_permits).acquire_owned().await;
+                acquire_detached(&pool, &self.extra_login, permit.ok()).await
+            };
+            select! {
+                biased;
+                acquired = acquired => match acquired {
+                    // Another caller has replaced the pool.
+                    Err(_) if pool.is_closed() && !self.application.is_closed() => continue,
+                    Err(_) if has_connection(&pool) => {}
+                    acquired => return acquired,
+                },
+                // The next round takes this connection. The slow login continues in the background.
+                () = until_idle(&pool), if pool.num_idle() == 0 => {}
+                Ok(()) = self.close_if_stuck(&pool), if is_full(&pool) => continue,
             }
-            // A connection is on its way back. `sqlx` tests it without a timeout, so a connection
-            // that dies at this moment keeps its place. Then a new pool replaces this one. Remove
-            // this when `sqlx` has such a timeout: https://github.com/transact-rs/sqlx/issues/4349
-            match timeout(CONNECT_TIMEOUT, acquired).await {
-                Ok(acquired) => return acquired,
-                Err(_) => *self.opened.lock() = None,
-            }
+            *self.last_failed_login.lock() = Some(clock::now());
         }
+    }
+
+    /// `sqlx` tests a returned connection without a timeout, so a connection that dies at this moment
+    /// keeps its place. If the pool stays full although logins work, a new pool replaces it. Remove
+    /// this when `sqlx` has such a timeout: <https://github.com/transact-rs/sqlx/issues/4349>
+    async fn close_if_stuck(&self, pool: &PgPool) -> sqlx::Result<()> {
+        sleep(CONNECT_TIMEOUT).await;
+        // `Box::pin`, because this future is large and rarely needed.
+        Box::pin(self.extra_login.check(pool)).await?;
+        // The pool closes at once. The future would only wait for its connections.
+        drop(pool.close());
+        Ok(())
     }
 
     fn is_in_login_backoff(&self) -> bool {
@@ -97,6 +117,7 @@ impl OwnPool {
             return application.clone();
         }
         let mut opened = self.opened.lock();
+        opened.take_if(|opened| opened.pool.is_closed());
         let opened = opened.get_or_insert_with(|| self.open());
         // The application may have changed the options, for example to rotate a password.
         let options = application.connect_options();
@@ -126,6 +147,14 @@ impl OwnPool {
             options,
             _close_with_application: AbortOnDropHandle::new(close),
         }
+    }
+}
+
+/// Returns when the pool has an idle connection, but first gives a slow test or login its time.
+async fn until_idle(pool: &PgPool) {
+    sleep(CONNECT_TIMEOUT).await;
+    while pool.num_idle() == 0 {
+        sleep(IDLE_POLL_INTERVAL).await;
     }
 }
 

@@ -4,21 +4,15 @@
 //! the pool of the application too. While it is full, a few of them at a time use the own pool.
 
 use std::{
-    pin::pin,
     sync::{Arc, OnceLock},
-    task::{Context, Poll, Wake, Waker},
     time::Duration,
 };
 
 use parking_lot::Mutex;
-use sqlx::{
-    AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres,
-    pool::PoolConnection,
-};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
 use tokio::{
     select,
-    sync::{Notify, Semaphore},
-    task::coop::unconstrained,
+    sync::Semaphore,
     time::{sleep, timeout},
 };
 
@@ -27,7 +21,9 @@ use super::{
     own_pool::OwnPool,
     probe::probe,
     silent_connections::SilentConnections,
-    supervision::{CONNECT_TIMEOUT, identify_tls_error, is_full, log_in, supervise},
+    supervision::{
+        CONNECT_TIMEOUT, ExtraLogin, acquire_detached, identify_tls_error, is_full, supervise,
+    },
 };
 use crate::{
     clock::{self, Instant},
@@ -35,7 +31,7 @@ use crate::{
     store::sql::{
         connection_guard::{Acquired, ConnectionGuard},
         driver::{Location, OwnConnections, SqlPool, WritePermit},
-        errors::{SqlErrorKind, busy},
+        errors::busy,
         sqlx_internals::begin_or_close,
         timeout::{COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, within},
     },
@@ -71,8 +67,7 @@ pub(crate) struct PostgresPool {
     /// The silent connection of a batch keeps its permit, so that batches take no spare connection.
     batch_permits: Arc<Semaphore>,
     silent: Arc<SilentConnections>,
-    /// Ends the wait of the transactions in the queue of the application's pool.
-    outage: Notify,
+    extra_login: ExtraLogin,
     /// The last time when a command or a transaction got a connection.
     last_acquired: Mutex<Option<Instant>>,
     /// How long writes have waited for batches since plans were last discarded.
@@ -83,16 +78,6 @@ pub(crate) struct PostgresPool {
 
 type Guard = ConnectionGuard<Postgres>;
 
-/// The waker of a caller that waits for a full pool. `sqlx` gives no other sign that the turn of this
-/// caller has come.
-struct Turn(Notify);
-
-impl Wake for Turn {
-    fn wake(self: Arc<Self>) {
-        self.0.notify_one();
-    }
-}
-
 impl SqlPool<Postgres> for PostgresPool {
     /// The second batch is sent while the first one waits for the disk.
     const CONCURRENT_BATCHES: u32 = 2;
@@ -100,14 +85,16 @@ impl SqlPool<Postgres> for PostgresPool {
     const MAX_CONNECTION_USE: Duration = Duration::from_millis(500);
 
     fn new(application: PgPool, limits: OwnConnections) -> Self {
+        let extra_login = ExtraLogin::default();
+        let own_connections = limits.for_batches + limits.spare;
         Self {
-            own: OwnPool::new(application.clone(), limits.for_batches + limits.spare),
+            own: OwnPool::new(application.clone(), own_connections, extra_login.clone()),
             silent: SilentConnections::new(application.clone()),
             application,
             limits,
             spare_permits: Arc::new(Semaphore::new(limits.spare as usize)),
             batch_permits: Arc::new(Semaphore::new(limits.for_batches as usize)),
-            outage: Notify::new(),
+            extra_login,
             last_acquired: Mutex::default(),
             waited: Mutex::default(),
             checks_clients: OnceLock::new(),
@@ -187,12 +174,15 @@ impl SqlPool<Postgres> for PostgresPool {
             idle_timeout_ms = idle_timeout.as_millis(),
             check_client = self.checks_clients.get().unwrap_or(&""),
         );
-        let begun = supervise(&self.application, || async {
+        let begun = supervise(&self.application, &self.extra_login, || async {
             // `Box::pin`, because this future is large.
-            let connection = Box::pin(self.acquire_for_transaction()).await?;
+            let connection = Box::pin(self.application.acquire()).await?;
             begin_or_close(connection, AssertSqlSafe(statement.as_str())).await
         });
-        Ok((self.queue(TRANSACTION_QUEUE_TIMEOUT, begun).await?, None))
+        // The timeout of the pool does not cover the `BEGIN`, which needs some time of its own.
+        let limit = self.application.options().get_acquire_timeout();
+        let limit = TRANSACTION_QUEUE_TIMEOUT.min(limit.saturating_add(CONNECT_TIMEOUT));
+        Ok((self.queue(limit, begun).await?, None))
     }
 
     /// Also asks what the server supports and allows, so that this needs no further connection.
@@ -223,8 +213,13 @@ impl SqlPool<Postgres> for PostgresPool {
 impl PostgresPool {
     async fn acquire(&self) -> sqlx::Result<Acquired<Postgres>> {
         let from_application = async {
-            let connection = supervise(&self.application, || self.application.acquire());
-            Ok((connection.await?, None))
+            let connection = if is_full(&self.application) {
+                // A command that gives up must leave the queue.
+                Box::pin(self.application.acquire()).await?
+            } else {
+                acquire_detached(&self.application, &self.extra_login, None).await?
+            };
+            Ok((connection, None))
         };
         if self.limits.spare == 0 || !is_full(&self.application) {
             return from_application.await;
@@ -239,50 +234,6 @@ impl PostgresPool {
             acquired = spare => Ok(acquired),
             acquired = from_application => acquired,
         }
-    }
-
-    /// `supervise` does not watch a caller that waits for a full pool, and a transaction may wait
-    /// for a minute. So the transaction checks the server itself once its turn has come. If the
-    /// server is gone, the rest of the queue fails with it, instead of one after the other.
-    async fn acquire_for_transaction(&self) -> sqlx::Result<PoolConnection<Postgres>> {
-        let idle = self.application.num_idle();
-        // `unconstrained`, because a forced yield of Tokio would look like the turn.
-        let mut acquired = pin!(unconstrained(self.application.acquire()));
-        let turn = Arc::new(Turn(Notify::new()));
-        let waker = Waker::from(Arc::clone(&turn));
-        if let Poll::Ready(connection) = acquired.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return connection;
-        }
-        // Before its turn, a caller has a connection only if this poll has taken an idle one. It is
-        // not enough that one was idle, because the pool may have reserved it for another caller.
-        let has_connection = self.application.num_idle() < idle;
-        select! {
-            biased;
-            () = self.outage.notified(), if !has_connection => return Err(sqlx::Error::PoolTimedOut),
-            () = turn.0.notified() => {}
-        }
-
-        // From now on, `acquired` may have a connection that is only slow. Dropping it would close
-        // that connection, so it gets time to reply.
-        let turn_at = clock::now();
-        let failed_login = async {
-            sleep(CONNECT_TIMEOUT).await;
-            let options = self.application.connect_options();
-            // `Box::pin`, because this future is large and rarely needed.
-            let login = within(CONNECT_TIMEOUT, Box::pin(log_in(&options))).await;
-            let is_outage = |error: &_| SqlErrorKind::of(error) == SqlErrorKind::Outage;
-            login.err().filter(is_outage)
-        };
-        let error = select! {
-            biased;
-            connection = &mut acquired => return connection,
-            Some(error) = failed_login => error,
-        };
-        // If somebody has got a connection meanwhile, the open ones still serve the queue.
-        if *self.last_acquired.lock() < Some(turn_at) {
-            self.outage.notify_waiters();
-        }
-        Err(error)
     }
 
     /// Never gives up, because the application's pool may stay full for longer than a lease.

@@ -1,30 +1,58 @@
 //! Notices a dead connection or a server that is down, where `sqlx` would wait for a long time.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
-use sqlx::{Connection as _, PgConnection, PgPool, postgres::PgConnectOptions};
-use tokio::{select, time::timeout};
-
-use crate::store::sql::{
-    errors::is_timeout,
-    timeout::{TIMEOUT, within},
+use sqlx::{
+    Connection as _, PgConnection, PgPool, Postgres, pool::PoolConnection,
+    postgres::PgConnectOptions,
+};
+use tokio::{
+    select,
+    sync::{Mutex, OwnedSemaphorePermit},
+    time::{sleep_until, timeout},
 };
 
-/// If the pool needs longer than this to open or test a connection, a second connection shows
+use crate::{
+    clock::{self, Instant},
+    detached::Detached,
+    store::sql::{
+        errors::is_timeout,
+        timeout::{TIMEOUT, within},
+    },
+};
+
+/// If the pool needs longer than this to open or test a connection, an extra login shows
 /// whether the server is down.
 pub(super) const PROBE_AFTER: Duration = Duration::from_millis(250);
-/// A command fails if the server takes longer to accept a new connection.
+/// A login outside of the pools is abandoned after this time.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a task that cannot log in looks for an idle connection in the pool.
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Runs `acquire`, which takes a connection from `pool`. Replaces dead
-/// connections, and fails early if the server is down. `sqlx` would wait until its
-/// `acquire_timeout` in both cases. The second case can go when the pool reports a refused
-/// connection at once: <https://github.com/transact-rs/sqlx/issues/3808>
+/// Takes a connection for a command. If the command gives up, the pool still finishes its test or
+/// its login, and the `permit` is held until then. Otherwise a slow server would get one login after
+/// the other, and finish none in time.
+pub(super) fn acquire_detached(
+    pool: &PgPool,
+    extra_login: &ExtraLogin,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Detached<sqlx::Result<PoolConnection<Postgres>>> {
+    let (pool, extra_login) = (pool.clone(), extra_login.clone());
+    Detached::new(async move {
+        let _permit = permit;
+        let acquired = supervise(&pool, &extra_login, || pool.acquire());
+        pool.close_event().do_until(acquired).await?
+    })
+}
+
+/// Runs `acquire`, which takes a connection from `pool`. Replaces dead connections, and fails early
+/// if the server refuses logins. `sqlx` would wait until its `acquire_timeout` in both cases. The
+/// second case can go when the pool reports a refused connection at once:
+/// <https://github.com/transact-rs/sqlx/issues/3808>
 pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
     pool: &PgPool,
+    extra_login: &ExtraLogin,
     acquire: impl Fn() -> F,
 ) -> sqlx::Result<T> {
     loop {
@@ -43,32 +71,90 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
             return acquired.await;
         }
         // The pool tests an idle connection or opens a new one. If this takes long, the
-        // connection may be dead, or the server may be down. A second connection shows which of
+        // connection may be dead, or the server may be down. An extra login shows which of
         // the two is true.
         if let Ok(connection) = timeout(PROBE_AFTER, &mut acquired).await {
             return connection;
         }
-        let options = pool.connect_options();
         let login = select! {
             biased;
             connection = &mut acquired => return connection,
             // `Box::pin`, because this future is large and rarely needed.
-            login = within(CONNECT_TIMEOUT, Box::pin(log_in(&options))) => login.map(drop),
+            login = Box::pin(extra_login.check(pool)) => login,
         };
-        // If logins fail, a connection that is only slow could not be replaced. After a login that
-        // has timed out, this connection has had its time already.
+        // If logins fail, a connection that is only slow could not be replaced.
         if is_testing
-            && login.as_ref().is_err_and(|error| !is_timeout(error))
+            && login.is_err()
             && let Ok(connection) = timeout(CONNECT_TIMEOUT, &mut acquired).await
         {
             return connection;
         }
-        login?;
-        if !is_testing {
+        // The hooks of the pool can make its login slow. But after a silence, that login has
+        // probably gone to a server that has since been replaced.
+        if login? == Accepted::InTime && !is_testing {
             return within(TIMEOUT, acquired).await;
         }
         // The server accepts new connections, but the one from the pool does not answer. So it
         // is dead. Dropping `acquired` closes it.
+    }
+}
+
+/// A login that only shows whether the server works. A store makes one at a time, because more
+/// would keep a slow server from recovering.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ExtraLogin(Arc<Mutex<LastLogins>>);
+
+#[derive(Debug, Default)]
+struct LastLogins {
+    /// When the last login began, if it got no answer. The server may still work on it.
+    unanswered_since: Option<Instant>,
+    timed_out_at: Option<Instant>,
+    accepted_at: Option<Instant>,
+    /// How long the accepted login took.
+    duration: Duration,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Accepted {
+    InTime,
+    AfterSilence,
+}
+
+impl ExtraLogin {
+    /// Returns when the server has accepted a login, and the caller's own connection has had as
+    /// much time as that login took. All waiting callers share that login. Fails if a login is
+    /// refused, and keeps waiting while the server is silent.
+    ///
+    /// A refusal is not shared. And if a caller leaves during its login, the others wait for up to
+    /// `CONNECT_TIMEOUT` longer.
+    pub(super) async fn check(&self, pool: &PgPool) -> sqlx::Result<Accepted> {
+        let asked_at = clock::now();
+        let mut last = self.0.lock().await;
+        while last.accepted_at < Some(asked_at) {
+            if let Some(began) = last.unanswered_since {
+                sleep_until(began + CONNECT_TIMEOUT).await;
+            }
+            let began = *last.unanswered_since.insert(clock::now());
+            let login = within(CONNECT_TIMEOUT, log_in(&pool.connect_options())).await;
+            if login.as_ref().is_err_and(is_timeout) {
+                last.timed_out_at = Some(clock::now());
+                continue;
+            }
+            last.unanswered_since = None;
+            login?;
+            last.accepted_at = Some(clock::now());
+            last.duration = began.elapsed();
+        }
+        let (accepted, deadline) = if last.timed_out_at < Some(asked_at) {
+            (Accepted::InTime, asked_at + last.duration)
+        } else {
+            // The server may only have paused, so the caller's connection gets its time again.
+            let time = PROBE_AFTER + last.duration;
+            (Accepted::AfterSilence, clock::after(time))
+        };
+        drop(last);
+        sleep_until(deadline).await;
+        Ok(accepted)
     }
 }
 
