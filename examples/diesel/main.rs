@@ -6,6 +6,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use axum::{BoxError, Extension, Json, Router, extract::State, http::StatusCode, routing::post};
 use diesel::{Insertable, Queryable, sql_types::Text};
 use diesel_async::{
@@ -14,6 +16,7 @@ use diesel_async::{
 };
 use idempotent_runtime::{
     Caller, IdempotencyContext, IdempotencyRuntime, PostgresStore, PreparedRecord, idempotent,
+    shutdown_signal,
 };
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -83,7 +86,7 @@ async fn place_order(
         .await
 }
 
-async fn app(url: &str) -> Result<Router, BoxError> {
+async fn app(url: &str) -> Result<(Router, IdempotencyRuntime), BoxError> {
     let pool = Pool::builder(AsyncDieselConnectionManager::new(url)).build()?;
     let mut connection = pool.get().await?;
     diesel::sql_query(SCHEMA).execute(&mut connection).await?;
@@ -94,10 +97,11 @@ async fn app(url: &str) -> Result<Router, BoxError> {
     let runtime = IdempotencyRuntime::builder(Caller::shared())
         .store(store)
         .build()?;
-    Ok(Router::new()
+    let app = Router::new()
         .route("/orders", post(create_order))
-        .layer(Extension(runtime))
-        .with_state(pool))
+        .layer(Extension(runtime.clone()))
+        .with_state(pool);
+    Ok((app, runtime))
 }
 
 #[tokio::main]
@@ -105,10 +109,13 @@ async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt::init();
     let url = std::env::var("DATABASE_URL")
         .map_err(|_| "set `DATABASE_URL` to the URL of an empty PostgreSQL database")?;
-    let app = app(&url).await?;
+    let (app, runtime) = app(&url).await?;
     let listener = TcpListener::bind("127.0.0.1:3000").await?;
     tracing::info!(
         r#"send this twice: curl -i http://127.0.0.1:3000/orders -H 'Idempotency-Key: "order-1"' --json '{{"item":"tea"}}'"#
     );
-    Ok(axum::serve(listener, app).await?)
+    let signal = shutdown_signal()?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    let limit = Duration::from_secs(25);
+    Ok(runtime.serve(server, signal, limit).await?)
 }

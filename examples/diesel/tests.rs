@@ -22,7 +22,7 @@ async fn ordered_items(database: &PostgresDatabase) -> Vec<String> {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_create_one_order() {
     let database = PostgresDatabase::new().await;
-    let app = app(database.url()).await.unwrap();
+    let (app, _) = app(database.url()).await.unwrap();
     assert_idempotent(app.clone(), keyed("/orders", "k", TEA)).await;
     let retry = send(&app, keyed("/orders", "k", TEA)).await;
     assert_eq!(retry.text(), r#"{"id":1,"item":"tea"}"#);
@@ -33,7 +33,7 @@ async fn duplicates_create_one_order() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_order_commits_together_with_its_response() {
     let database = PostgresDatabase::new().await;
-    let app = app(database.url()).await.unwrap();
+    let (app, _) = app(database.url()).await.unwrap();
     let response = assert_atomic(database.url(), app, keyed("/orders", "k", TEA)).await;
     assert_eq!(response.status(), 201);
 }
@@ -42,7 +42,7 @@ async fn an_order_commits_together_with_its_response() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_request_that_has_lost_its_claim_writes_nothing() {
     let database = PostgresDatabase::new().await;
-    let app = app(database.url()).await.unwrap();
+    let (app, _) = app(database.url()).await.unwrap();
     steal_claims_on_insert(&database, "orders").await;
     let failed = send(&app, keyed("/orders", "k", TEA)).await;
     failed.assert_fresh(500);

@@ -7,6 +7,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use axum::{
     BoxError, Extension, Router,
     body::Bytes,
@@ -22,7 +24,7 @@ use axum::{
     routing::{get, post},
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, Settings, SqliteStore, Tx, Verdict, idempotent,
+    Caller, IdempotencyRuntime, Settings, SqliteStore, Tx, Verdict, idempotent, shutdown_signal,
 };
 use sha2::{Digest, Sha256};
 use sqlx::{Sqlite, SqlitePool};
@@ -148,7 +150,10 @@ async fn show_error_page(response: Response) -> Response {
     (response.status(), Html(page)).into_response()
 }
 
-async fn app(pool: SqlitePool, settings: Settings) -> Result<Router, BoxError> {
+async fn app(
+    pool: SqlitePool,
+    settings: Settings,
+) -> Result<(Router, IdempotencyRuntime), BoxError> {
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
     // The store must be in the same database as the documents.
     SqliteStore::migrate(&pool).await?;
@@ -157,22 +162,26 @@ async fn app(pool: SqlitePool, settings: Settings) -> Result<Router, BoxError> {
         .settings(settings)
         .build()?;
     let save = post(save_document).layer(map_response(show_error_page));
-    Ok(Router::new()
+    let app = Router::new()
         .route("/", get(show_form))
         .route("/documents", save.get(show_documents))
         .layer(DefaultBodyLimit::max(MAX_UPLOAD_BYTES))
-        .layer(Extension(runtime))
+        .layer(Extension(runtime.clone()))
         // This stands for your authentication, with its protection against cross-site requests.
         .layer(Extension(User { id: 1 }))
-        .with_state(pool))
+        .with_state(pool);
+    Ok((app, runtime))
 }
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt::init();
     let pool = SqlitePool::connect("sqlite://form.db?mode=rwc").await?;
-    let app = app(pool, Settings::default()).await?;
+    let (app, runtime) = app(pool, Settings::default()).await?;
     let listener = TcpListener::bind("127.0.0.1:3000").await?;
     tracing::info!("open http://127.0.0.1:3000");
-    Ok(axum::serve(listener, app).await?)
+    let signal = shutdown_signal()?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    let limit = Duration::from_secs(25);
+    Ok(runtime.serve(server, signal, limit).await?)
 }

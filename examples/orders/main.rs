@@ -12,8 +12,6 @@
 
 mod args;
 mod storm;
-#[path = "../production/shutdown.rs"]
-mod shutdown;
 mod app;
 mod orders;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
@@ -44,9 +42,11 @@ use idempotent_runtime::PostgresStore;
 use idempotent_runtime::RedisStore;
 #[cfg(feature = "sqlite")]
 use idempotent_runtime::SqliteStore;
-use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, RuntimeBuilder};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, MemoryStore, RuntimeBuilder, shutdown_signal,
+};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use tokio::{net::TcpListener, sync::oneshot};
+use tokio::net::TcpListener;
 
 use self::{args::Args, book::Book, model::Shop, storm::Storm};
 
@@ -54,8 +54,7 @@ use self::{args::Args, book::Book, model::Shop, storm::Storm};
 #[cfg(any(feature = "postgres", feature = "redis", feature = "sqlite"))]
 const SERVICE: &str = "orders-example";
 const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 3000);
-/// How long the shop waits for its clients, and then again for its own work. This is longer than the
-/// slowest order. The shutdown takes at most 130 s.
+/// This is longer than the slowest order.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(65);
 
 #[tokio::main]
@@ -90,31 +89,32 @@ async fn serve(args: Args) -> Result<(), Box<dyn Error>> {
     // The handlers use the installed runtime. This copy is for the health check and the shutdown.
     runtime.install()?;
 
-    let signal = shutdown::next_signal()?;
+    let signal = shutdown_signal()?;
     let listener = listen(args.listen.unwrap_or(DEFAULT_ADDRESS)).await?;
     let address = listener.local_addr()?;
     let app = app::router(address, orders, runtime.clone(), metrics);
-    let (stop, stopped) = oneshot::channel::<()>();
+    let app = app.into_make_service_with_connect_info::<SocketAddr>();
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
     let serving = async {
-        let server = shutdown::serve(listener, app, &runtime, stopped, SHUTDOWN_TIMEOUT);
-        let (drained, ()) = tokio::join!(server, welcome(address, &args));
-        drained?;
+        let server = runtime.serve(server, signal.clone(), SHUTDOWN_TIMEOUT);
+        let (result, ()) = tokio::join!(server, welcome(address, &args));
+        result?;
         println!("Stopped: all orders are finished.");
         Ok(())
     };
     let stopping = async {
-        signal.await;
-        let second_signal = shutdown::next_signal()?;
+        signal.clone().await;
+        let second_signal = shutdown_signal()?;
         println!(
             "Stopping: running orders are finished first. Press Ctrl-C again to stop at once."
         );
-        drop(stop);
         second_signal.await;
         Err("stopped before all orders were finished".into())
     };
     tokio::select! {
-        result = serving => result,
+        biased;
         result = stopping => result,
+        result = serving => result,
     }
 }
 

@@ -3,7 +3,6 @@
 
 #![expect(clippy::print_stdout, reason = "prints its address, and new passwords")]
 
-mod shutdown;
 mod orders;
 mod login;
 mod database;
@@ -16,17 +15,17 @@ use axum::{
     routing::{get, post},
 };
 use clap::Parser;
-use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, PostgresStore, admin::Admin};
+use idempotent_runtime::{
+    BoxError, Caller, IdempotencyRuntime, PostgresStore, admin::Admin, shutdown_signal,
+};
 use sqlx::PgPool;
 use tokio::net::TcpListener;
 
 /// All replicas and all versions of the service must use the same namespace.
 const NAMESPACE: &str = "shop";
 
-/// How long the service waits for its clients, and then again for its own work. So it ends at most
-/// 24 s after the signal, within the 30 s of Kubernetes. If a handler can take longer than 12 s,
-/// raise both times.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(12);
+/// Kubernetes allows 30 s. If a handler can take longer than 23 s, raise both times.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A shop on PostgreSQL. Each command needs the environment variable `DATABASE_URL`.
 #[derive(Parser)]
@@ -62,7 +61,7 @@ async fn main() -> Result<(), BoxError> {
 
 async fn serve(pool: PgPool) -> Result<(), BoxError> {
     let listener = TcpListener::bind(variable("LISTEN")?).await?;
-    let signal = shutdown::next_signal()?;
+    let signal = shutdown_signal()?;
 
     let runtime = IdempotencyRuntime::builder(Caller::subject())
         // This fails if the migrations are missing.
@@ -71,11 +70,8 @@ async fn serve(pool: PgPool) -> Result<(), BoxError> {
 
     println!("Listening on http://{}", listener.local_addr()?);
     let app = router(pool, runtime.clone());
-    let stopping = async {
-        signal.await;
-        println!("Stopping: waiting for running requests");
-    };
-    Ok(shutdown::serve(listener, app, &runtime, stopping, SHUTDOWN_TIMEOUT).await?)
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    Ok(runtime.serve(server, signal, SHUTDOWN_TIMEOUT).await?)
 }
 
 fn router(pool: PgPool, runtime: IdempotencyRuntime) -> Router {

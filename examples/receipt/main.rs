@@ -20,7 +20,7 @@ mod receipt;
 #[cfg(test)]
 mod tests;
 
-use std::{env, net::Ipv4Addr};
+use std::{env, net::Ipv4Addr, time::Duration};
 
 use axum::{
     BoxError, Extension, Json, Router,
@@ -29,7 +29,9 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use idempotent_runtime::{Caller, IdempotencyContext, IdempotencyRuntime, RedisStore, idempotent};
+use idempotent_runtime::{
+    Caller, IdempotencyContext, IdempotencyRuntime, RedisStore, idempotent, shutdown_signal,
+};
 use sqlx::MySqlPool;
 use tokio::net::TcpListener;
 
@@ -162,6 +164,9 @@ async fn main() -> Result<(), BoxError> {
         .build()?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 3000)).await?;
     tracing::info!("listening on {}", listener.local_addr()?);
-    axum::serve(listener, app(pool, runtime)).await?;
-    Ok(())
+    let app = app(pool, runtime.clone());
+    let signal = shutdown_signal()?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    let limit = Duration::from_secs(25);
+    Ok(runtime.serve(server, signal, limit).await?)
 }

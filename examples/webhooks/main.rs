@@ -21,13 +21,13 @@ mod standard_webhooks;
 #[cfg(test)]
 mod tests;
 
-use std::{env, net::Ipv4Addr};
+use std::{env, net::Ipv4Addr, time::Duration};
 
 use axum::{
     BoxError, Extension, Router,
     routing::{MethodRouter, post},
 };
-use idempotent_runtime::{Caller, IdempotencyRuntime};
+use idempotent_runtime::{Caller, IdempotencyRuntime, shutdown_signal};
 use tokio::net::TcpListener;
 
 use self::signature::TOLERANCE;
@@ -69,7 +69,7 @@ fn webhooks() -> Result<Router, BoxError> {
         .route("/standard", standard))
 }
 
-fn app(webhooks: Router) -> Result<Router, BoxError> {
+fn app(webhooks: Router) -> Result<(Router, [IdempotencyRuntime; 2]), BoxError> {
     // Everybody who can reach the port is one caller. The records are in memory: a real service
     // needs a store that survives a restart.
     let runtime = IdempotencyRuntime::in_memory(Caller::shared());
@@ -79,18 +79,23 @@ fn app(webhooks: Router) -> Result<Router, BoxError> {
             .map_or_else(|error| error.to_string(), |lines| lines.to_string())
     };
     let checkout = Router::new().route("/checkouts", post(acp::create_checkout));
-    Ok(webhooks
+    let acp_runtime = acp::runtime().build()?;
+    let app = webhooks
         .route("/nightly", post(nightly))
-        .layer(Extension(runtime))
-        .merge(checkout.layer(Extension(acp::runtime().build()?))))
+        .layer(Extension(runtime.clone()))
+        .merge(checkout.layer(Extension(acp_runtime.clone())));
+    Ok((app, [runtime, acp_runtime]))
 }
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt::init();
-    let app = app(webhooks()?)?;
+    let (app, [runtime, acp_runtime]) = app(webhooks()?)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 3000)).await?;
     println!("{REQUESTS}");
-    axum::serve(listener, app).await?;
-    Ok(())
+    let signal = shutdown_signal()?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    let limit = Duration::from_secs(25);
+    let server = acp_runtime.serve(server, signal.clone(), limit);
+    Ok(runtime.serve(server, signal, limit).await?)
 }

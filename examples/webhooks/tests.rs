@@ -48,7 +48,7 @@ fn service(tolerance: Duration) -> Router {
             "/standard",
             standard_webhooks::route(SECRET, tolerance).unwrap(),
         );
-    app(webhooks).unwrap()
+    app(webhooks).unwrap().0
 }
 
 async fn send(app: &Router, request: Builder, body: &str) -> (u16, HeaderMap, String) {

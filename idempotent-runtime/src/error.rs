@@ -44,8 +44,10 @@ pub enum ErrorKind {
     /// credentials or the table.
     Store,
     /// Handlers were still running, or their results were not stored, at the deadline of
-    /// [`drain`](crate::IdempotencyRuntime::drain).
+    /// [`serve`](crate::IdempotencyRuntime::serve) or [`drain`](crate::IdempotencyRuntime::drain).
     StillRunning,
+    /// The server in [`serve`](crate::IdempotencyRuntime::serve) has failed. The source is its error.
+    Server,
     /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body
     /// is a stream that can be sent only once.
     Request,

@@ -187,7 +187,7 @@ pub use self::{
     error::{Error, ErrorKind},
     http::{FinishRequestLayer, IdempotencyContext, IdempotencyLayer},
     key::{Caller, IdempotencyKey, Subject},
-    runtime::{IdempotencyRuntime, RuntimeBuilder},
+    runtime::{IdempotencyRuntime, RuntimeBuilder, shutdown_signal},
     settings::{OnStoreFailure, Settings},
     store::MemoryStore,
     verdict::Verdict,

@@ -16,6 +16,7 @@ pub mod payments;
 pub mod provider;
 pub mod work;
 pub mod replay;
+pub mod shutdown;
 pub mod http;
 pub mod background;
 pub mod log;

@@ -11,7 +11,9 @@ mod warehouse;
 
 use std::{env, io, time::Duration};
 
-use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, PostgresStore, Settings};
+use idempotent_runtime::{
+    BoxError, Caller, IdempotencyRuntime, PostgresStore, Settings, shutdown_signal,
+};
 use reqwest::{Client, redirect::Policy};
 use sqlx::PgPool;
 use tokio::net::TcpListener;
@@ -65,7 +67,15 @@ async fn main() -> Result<(), BoxError> {
 
     let listener = TcpListener::bind(required("LISTEN")?).await?;
     println!("Listening on http://{}", listener.local_addr()?);
-    Ok(axum::serve(listener, routes::router(App { shop, runtime })).await?)
+    let app = routes::router(App {
+        shop,
+        runtime: runtime.clone(),
+    });
+    let signal = shutdown_signal()?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    // A running step may need its 30 s. The platform must wait longer than this limit.
+    let limit = Duration::from_secs(40);
+    Ok(runtime.serve(server, signal, limit).await?)
 }
 
 fn required(name: &str) -> Result<String, String> {

@@ -4,7 +4,6 @@
 #![expect(clippy::print_stdout, reason = "prints its address, and new passwords")]
 
 mod server;
-mod shutdown;
 mod config;
 mod page;
 mod checkout;

@@ -1,12 +1,14 @@
 //! One replica: its routes, its workflows and its shutdown.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use axum::{
     Extension, Router,
     routing::{MethodRouter, get, post},
 };
-use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, PostgresStore, admin::Admin};
+use idempotent_runtime::{
+    BoxError, Caller, IdempotencyRuntime, PostgresStore, admin::Admin, shutdown_signal,
+};
 use tokio::{net::TcpListener, sync::oneshot};
 
 use crate::{
@@ -15,19 +17,18 @@ use crate::{
     payment,
     purchase::Purchase,
     shop::Shop,
-    shutdown, status, webhook,
+    status, webhook,
 };
 
-/// How long the shop waits for its clients, and then again for its own work. This is longer than
-/// the `call_timeout` of 30 s, so that a running call can store its result. With the 10 s of the
-/// relay, the shutdown takes at most 90 s, and the platform must allow more than that.
+/// This is longer than the `call_timeout` of 30 s, so that a running call can store its result. With
+/// the 10 s of the relay, the shutdown takes at most 50 s, and the platform must allow more.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) async fn serve() -> Result<(), BoxError> {
     let shop = config::shop().await?;
     let webhook = webhook::route(&config::required("STRIPE_WEBHOOK_SECRET")?)?;
     let listener = TcpListener::bind(config::required("LISTEN")?).await?;
-    let signal = shutdown::next_signal()?;
+    let signal = shutdown_signal()?;
 
     // Prometheus sees the first increase only if it has seen the zero.
     metrics::counter!(payment::LOST_SALES).increment(0);
@@ -43,12 +44,14 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
 
     println!("Listening on http://{}", listener.local_addr()?);
     let app = router(shop, runtime.clone(), webhook);
+    let app = app.into_make_service_with_connect_info::<SocketAddr>();
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
     // A waiting order does not delay the shutdown. Another replica makes its next check.
-    let drained = shutdown::serve(listener, app, &runtime, signal, SHUTDOWN_TIMEOUT).await;
-    // The relay publishes the last events, even if the drain has timed out.
+    let result = runtime.serve(server, signal, SHUTDOWN_TIMEOUT).await;
+    // The relay publishes the last events, even if work is unfinished.
     drop(stop_relay);
     relay.await?;
-    Ok(drained?)
+    Ok(result?)
 }
 
 fn router(shop: Shop, runtime: IdempotencyRuntime, webhook: MethodRouter<Shop>) -> Router {

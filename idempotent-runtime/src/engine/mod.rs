@@ -193,6 +193,7 @@ pub(crate) enum Rejection {
     TransactionFailed,
     /// The maximum number of handlers is running, in total or for this caller.
     Overloaded,
+    ShuttingDown,
 }
 
 impl Engine {
@@ -276,10 +277,8 @@ impl Engine {
     /// Waits until no handler runs and the store has accepted every write. After `limit` this
     /// fails, with the number of handlers and writes that are left.
     pub(crate) async fn drain(&self, limit: Duration) -> Result<(), usize> {
-        // The writes come last, because a handler that ends can add a write to the retry queue.
-        let all = [&self.runs, &self.uncounted_runs, &self.retry_queue.tasks];
         let drained = async {
-            for tasks in all {
+            for tasks in self.trackers() {
                 tasks.close();
                 tasks.wait().await;
             }
@@ -287,10 +286,19 @@ impl Engine {
         if timeout(limit, drained).await.is_ok() {
             return Ok(());
         }
-        match all.iter().map(|tasks| tasks.len()).sum() {
+        match self.unfinished() {
             0 => Ok(()),
             left => Err(left),
         }
+    }
+
+    pub(crate) fn unfinished(&self) -> usize {
+        self.trackers().iter().map(|tasks| tasks.len()).sum()
+    }
+
+    /// The writes come last, because a handler that ends can add a write to the retry queue.
+    fn trackers(&self) -> [&TaskTracker; 3] {
+        [&self.runs, &self.uncounted_runs, &self.retry_queue.tasks]
     }
 }
 

@@ -418,6 +418,16 @@ fn describe_rejection(rejection: Rejection, reused_status: Option<StatusCode>) -
             detail: "The service is processing too many requests: retry with the same key."
                 .to_owned(),
         },
+        Rejection::ShuttingDown => Description {
+            status: StatusCode::SERVICE_UNAVAILABLE,
+            name: "shutting-down",
+            retry: Some(RetryAdvice::SameKey),
+            has_retry_after: true,
+            title: "Shutting down",
+            detail: "This server is shutting down, and has not processed this attempt. Send the \
+                request again, with the same key if it has one."
+                .to_owned(),
+        },
         Rejection::TransactionFailed => Description {
             status: StatusCode::INTERNAL_SERVER_ERROR,
             name: "transaction-failed",

@@ -61,8 +61,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// }
 /// ```
 ///
-/// If your server writes events, let `shutdown` end after the server has stopped and its runtime is
-/// drained. Then wait for the relay at the end of `main`. The guide has
+/// If your server writes events, let `shutdown` end after [`serve`](crate::IdempotencyRuntime::serve)
+/// has returned. Then wait for the relay at the end of `main`. The guide has
 /// [a program that stops in this order](crate::guide::messages#rabbitmq-and-nats).
 ///
 /// # Messages that cannot be published

@@ -1,6 +1,7 @@
 //! The runtime of a service. It is built once, and then installed for the process or added to a
 //! router.
 
+mod shutdown;
 #[cfg(feature = "workflow")]
 mod workflow;
 #[cfg(not(feature = "workflow"))]
@@ -19,6 +20,7 @@ use once_cell::sync::OnceCell;
 
 #[cfg(not(feature = "workflow"))]
 use self::no_workflow::Registry;
+pub use self::shutdown::shutdown_signal;
 #[cfg(feature = "_sql")]
 use crate::store::{SqlDatabase, SqlStore};
 #[cfg(feature = "workflow")]
@@ -221,36 +223,6 @@ impl IdempotencyRuntime {
     /// ```
     pub async fn health(&self) -> Health {
         self.inner.engine.health().await
-    }
-
-    /// Waits for all handlers of requests with a key or in a transaction, and for their middleware
-    /// below a [`FinishRequestLayer`](crate::FinishRequestLayer). Then waits until the store has
-    /// accepted their results.
-    ///
-    /// This also stops the worker for good. Each of its attempts stores the result of its running
-    /// step, and leaves the rest to another replica or to the next start. The workflow of a request
-    /// is not stopped, and keeps starting calls.
-    ///
-    /// You may call this while the server still runs, and more than once. A shutdown calls it twice:
-    /// at the signal, to stop the worker, and again after the server has stopped. The first call may
-    /// return at once or time out, so ignore its result.
-    /// [The guide](crate::guide::existing_service#shut-down-without-losing-work) has the code to copy.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::StillRunning`] if this takes longer than `timeout`. The message says how
-    /// much work is left.
-    pub async fn drain(&self, timeout: Duration) -> Result<(), Error> {
-        self.inner.workflows.stop_worker();
-        self.inner.engine.drain(timeout).await.map_err(|running| {
-            Error::new(
-                ErrorKind::StillRunning,
-                format!(
-                    "after {timeout:?}, {running} handlers, layers or writes to the store have not \
-                     finished"
-                ),
-            )
-        })
     }
 }
 

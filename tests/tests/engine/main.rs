@@ -18,6 +18,7 @@ mod locked_key;
 mod outage;
 mod retry_queue;
 mod drain;
+mod shutdown;
 mod fairness;
 mod background;
 mod webhook_sender;

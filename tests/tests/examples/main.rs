@@ -14,5 +14,3 @@ mod production;
 mod orders;
 mod databases;
 mod storm;
-#[path = "../../../examples/production/shutdown.rs"]
-mod shutdown;

@@ -8,8 +8,8 @@ use reqwest::{Client, Method, RequestBuilder};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncBufReadExt as _, BufReader, Lines},
-    process::{Child, ChildStdout, Command},
+    io::{AsyncBufReadExt as _, BufReader},
+    process::{Child, Command},
     time::sleep,
 };
 
@@ -18,7 +18,6 @@ type Account = (&'static str, String);
 
 struct Shop {
     process: Child,
-    stdout: Lines<BufReader<ChildStdout>>,
     url: String,
     database: PostgresDatabase,
 }
@@ -50,7 +49,6 @@ impl Shop {
         let url = line.strip_prefix("Listening on ").unwrap().to_owned();
         Self {
             process,
-            stdout,
             url,
             database,
         }
@@ -179,12 +177,12 @@ async fn sigterm_waits_for_handlers_with_and_without_their_client() {
 
     let pid = shop.process.id().unwrap().try_into().unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::TERM).unwrap();
-    let line = shop.stdout.next_line().await.unwrap().unwrap();
-    assert!(line.starts_with("Stopping"), "{line}");
+    let is_closed = async || reqwest::get(&shop.url).await.is_err();
+    eventually("the server accepts no connection", is_closed).await;
 
     awaited_lock.rollback().await.unwrap();
     assert_eq!(waiting_client.await.unwrap(), 201);
-    // Without `drain`, the process would end during this time.
+    // Without `serve`, the process would end during this time.
     sleep(Duration::from_millis(300)).await;
     abandoned_lock.rollback().await.unwrap();
     assert!(shop.process.wait().await.unwrap().success());

@@ -17,6 +17,7 @@ use idempotent_tests::{
     http::{Runs, chunked, keyed, send, until},
     log::Log,
     service::{Run, Service},
+    shutdown::{assert_rejected, shut_down},
 };
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
@@ -133,6 +134,18 @@ fn runs_replays_and_conflicts_are_counted() {
         );
         assert_eq!(seen.get("idempotency.unreplayable{reason=too_large}"), 1.0);
         assert_eq!(seen.get("idempotency.in_flight"), 0.0);
+    });
+}
+
+#[test]
+fn a_rejection_during_a_shutdown_moves_no_metric_that_could_fire_an_alert() {
+    run(async |seen, _, _| {
+        let replica = Service::default().replica();
+        shut_down(&replica.runtime).await;
+        assert_rejected(&replica.send("/", "x").await);
+        for (name, value) in seen.update() {
+            assert_eq!(*value, 0.0, "{name}");
+        }
     });
 }
 

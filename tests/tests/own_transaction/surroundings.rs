@@ -18,11 +18,12 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::{keyed, send},
     log::Log,
+    shutdown::{assert_rejected, shut_down},
 };
 use sqlx::PgPool;
 use tokio::{select, sync::Notify};
 
-use crate::shop::{Attempt, Shop, created, execute, respond};
+use crate::shop::{Attempt, Paused, Shop, created, execute, pause_before_commit, respond};
 
 fn attempt(pool: PgPool, context: IdempotencyContext, item: &str) -> Attempt {
     Attempt {
@@ -186,4 +187,23 @@ async fn a_failover_is_named_as_a_cause_of_a_missing_record() {
     });
     replica.await.order().await.assert_fresh(500);
     assert_eq!(log.with("a failover of the database").len(), 1);
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_for_an_open_transaction_and_rejects_a_late_request() {
+    let shop = Shop::new().await;
+    let paused = Paused::start(&shop, pause_before_commit).await;
+    let runtime = paused.replica.runtime.clone();
+    let (log, _guard) = Log::begin();
+    let shutdown = async {
+        shut_down(&runtime).await;
+        assert_eq!(shop.order_ids().await.len(), 1);
+    };
+    let clients = async {
+        assert_rejected(&paused.replica.send("late", "tea").await);
+        paused.finish().await.assert_fresh(201);
+    };
+    tokio::join!(biased; shutdown, clients);
+    assert_eq!(shop.valid_claims().await, 0);
+    assert_eq!(log.with("ERROR"), [""; 0]);
 }

@@ -15,6 +15,7 @@ mod without_key;
 mod duplicates;
 mod misuse;
 mod disconnect;
+mod shutdown;
 mod after_commit;
 mod upload;
 #[cfg(feature = "servers")]

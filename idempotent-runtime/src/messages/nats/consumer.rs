@@ -67,7 +67,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// # }
 /// ```
 ///
-/// The future `shutdown` must end after SIGTERM and after Ctrl-C. The guide has
+/// The future `shutdown` can be a [`shutdown_signal`](crate::shutdown_signal). The guide has
 /// [a whole program](crate::guide::messages#rabbitmq-and-nats).
 ///
 /// # Streams

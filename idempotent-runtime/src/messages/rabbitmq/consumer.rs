@@ -73,7 +73,7 @@ const UNREADABLE_MESSAGE: &str = "a message cannot be read, and has closed the c
 /// # }
 /// ```
 ///
-/// The future `shutdown` must end after SIGTERM and after Ctrl-C. The guide has
+/// The future `shutdown` can be a [`shutdown_signal`](crate::shutdown_signal). The guide has
 /// [a whole program](crate::guide::messages#rabbitmq-and-nats).
 ///
 /// # Queues

@@ -1,8 +1,5 @@
 //! The program of the guide, with two consumers and a relay, in a process of its own.
 
-#[path = "../../../../examples/production/shutdown.rs"]
-mod shutdown;
-
 use std::{future::pending, sync::Arc, time::Duration};
 
 use axum::{
@@ -15,7 +12,7 @@ use idempotent_runtime::messages::{
     Consumer, Delivery, Failure, Inbox, Message, MessageBusSettings, Outbox, RabbitMq,
     RabbitPublisher, Relay,
 };
-use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime};
+use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, shutdown_signal};
 use idempotent_tests::{
     log::Log,
     process::{Process, arguments, is_listening},
@@ -29,7 +26,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::shutdown::{next_signal, serve};
 use super::exchange::new_virtual_host;
 use crate::{
     broker::proxied,
@@ -95,17 +91,22 @@ async fn run(
         ended
     };
 
-    let shutdown = stop_server.run_until_cancelled(next_signal()?);
+    let signal = shutdown_signal()?;
+    let stop = async {
+        stop_server.run_until_cancelled(signal).await;
+        stop_server.cancel();
+    };
     let http = async {
-        let limit = Duration::from_secs(12);
-        let drained = serve(listener, app, &runtime, shutdown, limit).await;
+        let stopped = stop_server.clone().cancelled_owned();
+        let server = axum::serve(listener, app).with_graceful_shutdown(stopped);
+        let result = runtime.serve(server, stop, Duration::from_secs(25)).await;
         stop_relay.cancel();
-        drained
+        result
     };
 
-    let (drained, ended) = tokio::join!(http, messages);
+    let (result, ended) = tokio::join!(http, messages);
     ended?;
-    Ok(drained?)
+    Ok(result?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

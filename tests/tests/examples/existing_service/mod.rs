@@ -5,10 +5,8 @@ mod tests;
 use std::time::Duration;
 
 use axum::{BoxError, Extension, Router};
-use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore};
+use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, shutdown_signal};
 use tokio::net::TcpListener;
-
-use crate::shutdown::{next_signal, serve};
 
 /// `routes` is your existing router, with its authentication.
 async fn run(routes: Router, listener: TcpListener, redis_url: &str) -> Result<(), BoxError> {
@@ -19,7 +17,10 @@ async fn run(routes: Router, listener: TcpListener, redis_url: &str) -> Result<(
         .store(store)
         .build()?;
     let app = routes.layer(Extension(runtime.clone()));
-    // The shutdown takes at most twice this time. Kubernetes allows 30 s.
-    let limit = Duration::from_secs(12);
-    Ok(serve(listener, app, &runtime, next_signal()?, limit).await?)
+
+    let signal = shutdown_signal()?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    // Kubernetes kills the process 30 s after the signal.
+    let limit = Duration::from_secs(25);
+    Ok(runtime.serve(server, signal, limit).await?)
 }

@@ -11,6 +11,7 @@ use futures_util::stream;
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, RedisStore, Settings, idempotent,
     operator::JournalFilter,
+    shutdown_signal,
     workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
@@ -31,9 +32,8 @@ use tokio::{
 };
 
 use super::run;
-use crate::shutdown::{next_signal, serve};
 
-const LIMIT: Duration = Duration::from_secs(3);
+const LIMIT: Duration = Duration::from_secs(8);
 const BACKLOG: usize = 200;
 const WORKER_CONCURRENCY: usize = 8;
 
@@ -102,10 +102,9 @@ async fn serve_with_a_backlog() {
         .route("/events", get(events))
         .layer(Extension(Bank(bank)))
         .layer(Extension(runtime.clone()));
-    let shutdown = next_signal().unwrap();
-    serve(listen().await, app, &runtime, shutdown, LIMIT)
-        .await
-        .unwrap();
+    let signal = shutdown_signal().unwrap();
+    let server = axum::serve(listen().await, app).with_graceful_shutdown(signal.clone());
+    runtime.serve(server, signal, LIMIT).await.unwrap();
 }
 
 /// The key is also the path of the bank that the handler calls.
@@ -160,9 +159,11 @@ async fn after_sigterm_the_process_ends_despite_a_stream_and_cuts_off_no_work() 
     let is_closed = async || TcpStream::connect(address).await.is_err();
     eventually("the server accepts no connection", is_closed).await;
     let wires_at_signal = wires.count();
+    // A second after the signal, no handler may begin, but a running one keeps its client.
+    sleep(Duration::from_secs(2)).await;
     running.notify_one();
     assert_eq!(waiting_client.await.unwrap().unwrap().status(), 200);
-    // After the first limit, no handler may begin, and only the last drain waits for the others.
+    slow_upload.write_all(b"running").await.unwrap();
     let mut status_line = [0; 12];
     slow_upload.read_exact(&mut status_line).await.unwrap();
     assert_eq!(&status_line, b"HTTP/1.1 503");

@@ -1,6 +1,6 @@
 //! When the worker starts and ends, and what a shutdown does to its attempts.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, io, sync::Arc, time::Duration};
 
 use idempotent_runtime::{ErrorKind, testing::Operation};
 use idempotent_tests::{
@@ -11,6 +11,7 @@ use idempotent_tests::{
         checkout::{CHARGED, CHARGED_AND_SHIPPED, SHIPPED},
         let_workers_run,
     },
+    shutdown::{LIMIT, Shutdown},
 };
 use tokio::{runtime::Handle, task::JoinHandle, time::sleep};
 
@@ -166,4 +167,47 @@ async fn a_drain_lets_the_attempt_of_a_request_run_to_its_end() {
     assert!(drain.await.unwrap());
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
     assert_eq!(payment.await.unwrap(), "201");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_finishes_a_running_payment_and_leaves_the_others_to_another_replica() {
+    let shop = Shop::leased();
+    let stopping = shop.front();
+    stopping.fail_at("charge", "open", Plan::LoseReply).await;
+    let payment = stopping.pay_until("charge", "a", Plan::WaitAtGate).await;
+    let shutdown = Shutdown::begin(&stopping.runtime).await;
+
+    let writes = stopping.journal_writes();
+    assert_eq!(stopping.pay("open").await, "503 shutting-down");
+    assert_eq!(stopping.journal_writes(), writes);
+    assert_eq!(stopping.pay("new").await, "503 shutting-down");
+    stopping.start("started").await;
+    shop.provider.open_gate();
+    shutdown.end_server().await.unwrap();
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+    assert_eq!(payment.await.unwrap(), "201");
+
+    let other = shop.front();
+    for order in ["open", "new"] {
+        assert_eq!(other.pay(order).await, "201");
+        assert_eq!(shop.provider.effects(order), CHARGED_AND_SHIPPED);
+    }
+    assert_eq!(shop.worker().ended("started").await, SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_workers_of_two_runtimes_stop_at_the_signal() {
+    let shop = Shop::leased();
+    let (outer, inner) = (shop.worker(), shop.worker());
+    let server = pending::<io::Result<()>>();
+    let server = inner.runtime.serve(server, sleep(MINUTE), LIMIT);
+    let result = outer.runtime.serve(server, sleep(MINUTE), LIMIT);
+    let jobs = async {
+        outer.start("early").await;
+        sleep(MINUTE + Duration::from_millis(1)).await;
+        outer.start("outer").await;
+        inner.start("inner").await;
+    };
+    tokio::join!(result, jobs).0.unwrap();
+    assert_eq!(shop.provider.calls("charge"), 1);
 }
