@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use idempotent_runtime::messages::{
-    Consumer, Delivery, Inbox, Message, MessageBusSettings, NoopInbox, Publisher as _, RabbitMq,
-    RabbitPublisher,
+    Consumer, Delivery, Inbox, Message, MessageBusSettings, NoopInbox, Publisher as _,
+    RabbitMqPublisher, RabbitMqSubscription,
 };
 use lapin::{
     Channel, Connection, ConnectionProperties,
@@ -22,7 +22,7 @@ const PREFETCH: u16 = 20;
 
 pub(crate) async fn report(pool: &PgPool, url: &str) {
     let queue = Queue::declare(url, "bench.inbox").await;
-    let broker = RabbitPublisher::new(url).expect("an address");
+    let broker = RabbitMqPublisher::new(url).expect("an address");
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..=ROUNDS {
         let noop = NoopInbox::new(pool.clone(), "bench");
@@ -59,7 +59,7 @@ async fn handle(pool: &PgPool, url: &str, inbox: Inbox<Postgres>) -> f64 {
         Ok(())
     });
     let (stop, stopped) = oneshot::channel::<()>();
-    let queue = RabbitMq::new(url, "bench.inbox").expect("an address");
+    let queue = RabbitMqSubscription::new(url, "bench.inbox").expect("an address");
     let queue = queue.inbox_name("bench");
     let start = Instant::now();
     let consuming = tokio::spawn(queue.run(consumer, async move { drop(stopped.await) }));
@@ -99,7 +99,7 @@ impl Queue {
         let declared = channel.queue_declare(name.into(), durable, arguments());
         declared.await.expect("a queue");
         // The publisher declares the exchange with the first message.
-        let broker = RabbitPublisher::new(url).expect("an address");
+        let broker = RabbitMqPublisher::new(url).expect("an address");
         let first = Message::from_event(&Placed::new(0)).expect("a message");
         drop(broker.publish(&[first]).await);
         let bound = channel.queue_bind(

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use idempotent_runtime::messages::{Message, Outbox, Publisher as _, RabbitPublisher, Relay};
+use idempotent_runtime::messages::{Message, Outbox, Publisher as _, RabbitMqPublisher, Relay};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
 
@@ -19,7 +19,7 @@ pub(crate) async fn report(pool: &PgPool, url: &str) {
         let messages: Vec<_> = (0..MESSAGES)
             .map(|order| Message::from_event(&Placed::new(order)).expect("a message"))
             .collect();
-        let broker = RabbitPublisher::new(url).expect("an address");
+        let broker = RabbitMqPublisher::new(url).expect("an address");
         // The publisher connects with the first message.
         let first = broker.publish(&messages[..1]).await;
         assert_eq!(first, Ok(vec![Ok(())]));

@@ -65,9 +65,9 @@
 //! | `sqlite` | `SqliteStore`, and transactional handlers. SQLite itself is compiled into the program |
 //! | `sea-orm-postgres`, `sea-orm-sqlite` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer |
 //! | `messages` | the module `messages`: [outbox, relay, inbox and consumer](guide::messages). Needs `postgres` or `sqlite` |
-//! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
+//! | `rabbitmq` | `messages::RabbitMqSubscription` and `messages::RabbitMqPublisher`. Needs `postgres` or `sqlite` |
 //! | `rabbitmq-rustls` | [TLS](guide::servers#tls) for RabbitMQ |
-//! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
+//! | `nats` | `messages::NatsSubscription` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `encryption` | `RuntimeBuilder::encryption`: [encrypts](guide::encryption) stored responses and workflows |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `workflow` | the module `workflow` and the option `workflow`: [work with several effects](guide::workflows) that finishes after a crash. Turns on `operator` |

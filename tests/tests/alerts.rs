@@ -102,7 +102,7 @@ async fn each_metric_in_the_rules_is_exported_under_that_name() {
     let outbox = Outbox::new(pool.clone(), "shop").await.unwrap();
     let mut tx = pool.begin().await.unwrap();
     outbox
-        .send(&mut tx, &Message::new("1", Placed::TYPE, "not JSON"))
+        .publish_message(&mut tx, &Message::new("1", Placed::TYPE, "not JSON"))
         .await
         .unwrap();
     tx.commit().await.unwrap();

@@ -41,7 +41,7 @@ const MAX_COUNTED_MESSAGES: usize = 1024;
 /// Handles messages: calls the handler for the type of the event, and skips duplicates with an
 /// [`Inbox`].
 ///
-/// `RabbitMq` (feature `rabbitmq`), `Nats` (feature `nats`) or an
+/// `RabbitMqSubscription` (feature `rabbitmq`), `NatsSubscription` (feature `nats`) or an
 /// [`InProcessBus`](super::InProcessBus) delivers the messages. For another broker, call
 /// [`deliver`](Self::deliver) yourself.
 ///
@@ -162,8 +162,8 @@ impl<DB: SqlDatabase> Consumer<DB> {
     /// effect once. Other effects, such as a call to another service, can happen again.
     ///
     /// An event type can have only one handler. If it has two, `InProcessBus::try_subscribe`,
-    /// `RabbitMq::run` and `Nats::run` return an error, and [`deliver`](Self::deliver) fails for
-    /// every message.
+    /// `RabbitMqSubscription::run` and `NatsSubscription::run` return an error, and
+    /// [`deliver`](Self::deliver) fails for every message.
     #[must_use]
     pub fn on<E, H, F>(mut self, handler: H) -> Self
     where

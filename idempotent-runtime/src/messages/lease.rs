@@ -410,7 +410,8 @@ impl FromColumns for StoredMessage {
 }
 
 /// Converts a row to a message, and checks whether a broker would accept this message.
-/// [`Outbox::send`] stores only such messages, but another program may have written the row.
+/// [`Outbox::publish_message`] stores only such messages, but another program may have written the
+/// row.
 fn read(row: OutboxRow) -> (Message, Outcome) {
     let stored = match row.message {
         Ok(stored) => stored,

@@ -58,12 +58,7 @@ pub struct Message {
     pub headers: Vec<(String, String)>,
     /// See [`ordered_by`](Self::ordered_by).
     pub ordering_key: Option<String>,
-    /// What the event reports, such as `order-17-placed`. If you pass the message to an
-    /// [`Inbox`](super::Inbox) yourself, the inbox skips a second message with the same fact.
-    ///
-    /// **Setting this field in a producer has no effect.** It is neither stored in the outbox nor
-    /// sent to a broker. A [`Consumer`](super::Consumer) gets the fact only from [`Event::fact`].
-    pub fact: Option<String>,
+    pub(super) fact: Option<String>,
     /// How often the relay could not publish this message, or the consumer could not handle it.
     pub(super) failures: u32,
     /// How long this message has waited for a replica that has a handler for it. During a
@@ -123,6 +118,18 @@ impl Message {
     #[must_use]
     pub fn ordered_by(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = Some(key.into());
+        self
+    }
+
+    /// Sets what the event reports, such as `order-17-placed`, for a message that you pass to an
+    /// [`Inbox`](super::Inbox) yourself. The inbox skips a second message with the same event type
+    /// and fact. 1 to 255 bytes. Default: none.
+    ///
+    /// Neither the outbox nor a broker carries this value. A [`Consumer`](super::Consumer) gets the
+    /// fact from [`Event::fact`].
+    #[must_use]
+    pub fn fact_for_inbox(mut self, fact: impl Into<String>) -> Self {
+        self.fact = Some(fact.into());
         self
     }
 

@@ -20,10 +20,10 @@
 //! - A [`Consumer`] calls the handler for each event type, and decides when a failed message is
 //!   redelivered.
 //!
-//! With the feature `rabbitmq`, `RabbitPublisher` publishes the events to RabbitMQ, and `RabbitMq`
-//! delivers the messages of a queue to a consumer. With the feature `nats`, `NatsPublisher` and
-//! `Nats` do the same with NATS JetStream. [The guide](crate::guide::messages#another-broker) shows
-//! how to use another broker, such as Kafka.
+//! With the feature `rabbitmq`, `RabbitMqPublisher` publishes the events to RabbitMQ, and
+//! `RabbitMqSubscription` delivers the messages of a queue to a consumer. With the feature `nats`,
+//! `NatsPublisher` and `NatsSubscription` do the same with NATS JetStream. [The
+//! guide](crate::guide::messages#another-broker) shows how to use another broker, such as Kafka.
 //!
 //! # Message ids
 //!
@@ -66,9 +66,9 @@ pub use self::outbox::PostgresOutbox;
 pub use self::outbox::SqliteOutbox;
 
 #[cfg(feature = "nats")]
-pub use self::nats::{Nats, NatsOptions, NatsPublisher};
+pub use self::nats::{NatsOptions, NatsPublisher, NatsSubscription};
 #[cfg(feature = "rabbitmq")]
-pub use self::rabbitmq::{RabbitMq, RabbitPublisher};
+pub use self::rabbitmq::{RabbitMqPublisher, RabbitMqSubscription};
 #[cfg(any(feature = "nats", feature = "rabbitmq"))]
 pub use self::raw_message::RawMessage;
 pub use self::{

@@ -176,7 +176,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ) -> sqlx::Result<String> {
         let message =
             Message::from_event(event).map_err(|error| sqlx::Error::Encode(error.into()))?;
-        self.send(transaction, &message).await?;
+        self.publish_message(transaction, &message).await?;
         Ok(message.id)
     }
 
@@ -187,7 +187,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ///
     /// The same errors as [`publish`](Self::publish). Also an error if the message id, the event
     /// type or the name of a header is empty, longer than 255 bytes or has control characters.
-    pub async fn send(
+    pub async fn publish_message(
         &self,
         transaction: &mut DB::Connection,
         message: &Message,
@@ -250,8 +250,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// `tokio-postgres`.
     ///
     /// Execute it **in the transaction of your other writes**, in the database of this outbox, and
-    /// with a role that may insert into its table. Unlike [`send`](Self::send), this method cannot
-    /// check that a transaction is open.
+    /// with a role that may insert into its table. Unlike [`Self::publish_message`], this method
+    /// cannot check that a transaction is open.
     ///
     /// Within one transaction, messages with the same [ordering key](Message::ordered_by) are
     /// published in the order in which you execute their statements. The messages of two

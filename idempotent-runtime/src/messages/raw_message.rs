@@ -5,11 +5,12 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// The function that `Nats::message_id` and `RabbitMq::message_id` set.
+/// The function that `NatsSubscription::message_id` and `RabbitMqSubscription::message_id` set.
 pub(super) type FindId = dyn Fn(&RawMessage<'_>) -> Option<String> + Send + Sync;
 
-/// A message as its producer has published it. The function that you pass to `Nats::message_id` or
-/// `RabbitMq::message_id` finds the message id in it. A retry does not change these values.
+/// A message as its producer has published it. The function that you pass to
+/// `NatsSubscription::message_id` or `RabbitMqSubscription::message_id` finds the message id in it.
+/// A retry does not change these values.
 pub struct RawMessage<'a> {
     pub(super) id: Option<&'a str>,
     pub(super) subject: &'a str,

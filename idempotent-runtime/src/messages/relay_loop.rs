@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{clock, store::SqlDatabase, telemetry::metrics};
 
-/// [`Outbox::send`] wakes the relay before the transaction has committed. The relay cannot see the
-/// message yet, so it looks again after this time.
+/// [`Outbox::publish_message`] wakes the relay before the transaction has committed. The relay
+/// cannot see the message yet, so it looks again after this time.
 pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The relay reads the next batch while the broker confirms the previous one. Messages that take
 /// longer than this time do not count, so that they do not delay the next batch.

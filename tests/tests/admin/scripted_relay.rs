@@ -107,7 +107,10 @@ impl<DB: SqlDatabase> ScriptedRelay<DB> {
         let mut transaction = self.pool.begin().await.unwrap();
         for id in ids {
             let message = Message::new(*id, OrderPlaced::TYPE, "secret").ordered_by("ada");
-            self.outbox.send(&mut transaction, &message).await.unwrap();
+            self.outbox
+                .publish_message(&mut transaction, &message)
+                .await
+                .unwrap();
         }
         transaction.commit().await.unwrap();
     }

@@ -92,7 +92,7 @@ pub(crate) trait Broker: Sized {
     async fn move_back(&self, dead: &DeadLetter<Self::Raw>);
 }
 
-/// `RabbitMq` or `Nats`.
+/// `RabbitMqSubscription` or `NatsSubscription`.
 pub(crate) trait Source: Sized {
     fn new(url: &str, name: &str) -> Result<Self, Error>;
     fn bind_all(self, origin: &str) -> Self;

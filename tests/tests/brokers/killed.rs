@@ -6,7 +6,7 @@ use std::{
 };
 
 use idempotent_runtime::messages::{
-    Consumer, Delivery, Inbox, MessageBusSettings, Nats, Outbox, RabbitMq,
+    Consumer, Delivery, Inbox, MessageBusSettings, NatsSubscription, Outbox, RabbitMqSubscription,
 };
 use idempotent_tests::{
     postgres::PostgresDatabase,
@@ -72,9 +72,9 @@ impl Arguments {
 async fn consume_until_the_process_is_killed() {
     let arguments: Arguments = arguments();
     if arguments.url.starts_with("nats:") {
-        Box::pin(consume::<Nats>(arguments)).await;
+        Box::pin(consume::<NatsSubscription>(arguments)).await;
     } else {
-        Box::pin(consume::<RabbitMq>(arguments)).await;
+        Box::pin(consume::<RabbitMqSubscription>(arguments)).await;
     }
 }
 

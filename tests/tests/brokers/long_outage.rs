@@ -67,7 +67,7 @@ async fn assert_all_are_handled(
     let mut tx = payments.pool.begin().await.unwrap();
     for (id, item) in (0..MESSAGES).zip(["temporary", "outage"].iter().cycle()) {
         let message = Message::new(id.to_string(), PAID, paid(item));
-        outbox.send(&mut tx, &message).await.unwrap();
+        outbox.publish_message(&mut tx, &message).await.unwrap();
     }
     tx.commit().await.unwrap();
     tokio::spawn(Relay::new(&outbox, publisher).run(pending::<()>()));

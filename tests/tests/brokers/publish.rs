@@ -156,7 +156,10 @@ async fn a_full_queue_does_not_delay_others<B: Broker>() {
     broker.bind("billing", "paid", None).await;
     let mut many = payments.pool.begin_with("BEGIN IMMEDIATE").await.unwrap();
     for _ in 0..1000 {
-        outbox.send(&mut many, &new_message("few")).await.unwrap();
+        outbox
+            .publish_message(&mut many, &new_message("few"))
+            .await
+            .unwrap();
     }
     many.commit().await.unwrap();
     pay(&payments.pool, &outbox, "tea").await;

@@ -2,7 +2,10 @@
 
 use idempotent_runtime::{
     Error, ErrorKind,
-    messages::{Failure, Nats, NatsOptions, NatsPublisher, Publisher, RabbitMq, RabbitPublisher},
+    messages::{
+        Failure, NatsOptions, NatsPublisher, NatsSubscription, Publisher, RabbitMqPublisher,
+        RabbitMqSubscription,
+    },
 };
 use idempotent_tests::{
     free_port,
@@ -63,18 +66,18 @@ async fn use_rabbitmq() {
         file("server.pem"),
         file("server-key.pem"),
     ));
-    let publisher = RabbitPublisher::new;
+    let publisher = RabbitMqPublisher::new;
     let plain = server.url();
-    let queue = RabbitMq::new(&plain, "plain")
+    let queue = RabbitMqSubscription::new(&plain, "plain")
         .unwrap()
         .inbox_name("billing");
     assert_delivers(publisher(&plain).unwrap(), queue).await;
     let url = format!("amqps://guest:guest@127.0.0.1:{port}");
     assert_needs_provider(&publisher(&url).unwrap_err());
-    assert_needs_provider(&RabbitMq::new(&url, "billing").unwrap_err());
+    assert_needs_provider(&RabbitMqSubscription::new(&url, "billing").unwrap_err());
 
     install_provider();
-    let queue = RabbitMq::new(&url, "billing").unwrap();
+    let queue = RabbitMqSubscription::new(&url, "billing").unwrap();
     let queue = queue.bind("encrypted", PAID);
     let encrypted = publisher(&url).unwrap().try_exchange("encrypted").unwrap();
     assert_delivers(encrypted, queue).await;
@@ -104,7 +107,9 @@ async fn use_nats() {
         NatsPublisher::new(url).unwrap().options(options.clone())
     };
     let nats = |url: &str, options: &NatsOptions| {
-        Nats::new(url, "billing").unwrap().options(options.clone())
+        NatsSubscription::new(url, "billing")
+            .unwrap()
+            .options(options.clone())
     };
     let none = NatsOptions::default();
     let with_client = |options: NatsOptions| {
@@ -114,7 +119,9 @@ async fn use_nats() {
 
     assert_delivers(publisher(&plain, &none), nats(&plain, &none)).await;
     assert_needs_provider(&NatsPublisher::new(&url).unwrap_err());
-    assert_needs_provider(&Nats::new(&format!("{plain},{url}"), "billing").unwrap_err());
+    assert_needs_provider(
+        &NatsSubscription::new(&format!("{plain},{url}"), "billing").unwrap_err(),
+    );
     for (url, options) in [
         (&demanding, &none),
         // These options must not fall back to a connection without TLS.

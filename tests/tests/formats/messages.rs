@@ -27,9 +27,7 @@ fn event(id: &str) -> Message {
 }
 
 fn event_with_fact(id: &str) -> Message {
-    let mut message = event(id);
-    message.fact = Some("order-7-placed".to_owned());
-    message
+    event(id).fact_for_inbox("order-7-placed")
 }
 
 #[derive(Clone, Default)]
@@ -86,7 +84,10 @@ async fn stored_events_are_published_unless_they_are_dead_letters<DB: Backend>(
 async fn an_event_is_stored_as_in_the_fixture<DB: Backend>(database: Database<DB>) {
     let outbox = outbox(&database).await;
     let mut transaction = database.pool.begin().await.unwrap();
-    outbox.send(&mut transaction, &event("new")).await.unwrap();
+    outbox
+        .publish_message(&mut transaction, &event("new"))
+        .await
+        .unwrap();
     transaction.commit().await.unwrap();
     assert_event_is_in_fixture(&database).await;
 }

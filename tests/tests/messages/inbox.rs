@@ -184,8 +184,7 @@ async fn a_fact_is_handled_once_whatever_the_ids_of_its_messages<DB: TestDatabas
         ("3", "order-18-placed", true),
         ("1", "order-19-placed", false),
     ] {
-        let mut message = placed(id);
-        message.fact = Some(fact.to_owned());
+        let message = placed(id).fact_for_inbox(fact);
         let handled = inbox.process(&message, async |mut tx| DB::write(&mut tx, "tea").await);
         assert_eq!(handled.await.unwrap().is_some(), is_first, "{id}, {fact}");
     }

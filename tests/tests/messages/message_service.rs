@@ -209,7 +209,10 @@ impl<DB: TestDatabase> MessageService<DB> {
     pub(crate) async fn enqueue(&self, messages: impl IntoIterator<Item = Message>) {
         let mut transaction = self.begin().await;
         for message in messages {
-            self.outbox.send(&mut transaction, &message).await.unwrap();
+            self.outbox
+                .publish_message(&mut transaction, &message)
+                .await
+                .unwrap();
         }
         transaction.commit().await.unwrap();
     }

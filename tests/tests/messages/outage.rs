@@ -303,7 +303,7 @@ async fn a_running_relay_notices_that_the_clock_was_set_back<DB: TestDatabase>(
     let mut transaction = service.begin().await;
     service
         .outbox
-        .send(&mut transaction, &message("milk"))
+        .publish_message(&mut transaction, &message("milk"))
         .await
         .unwrap();
     DB::run(&mut transaction, DB::SET_CLOCK_BACK).await.unwrap();

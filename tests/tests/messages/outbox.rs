@@ -64,9 +64,15 @@ async fn a_savepoint_that_is_rolled_back_takes_its_events_along<DB: TestDatabase
     let broker = Broker::new();
     let (mut tx, receiver) = Tx::lend(service.begin().await);
     let outbox = &service.outbox;
-    outbox.send(&mut tx, &message("whole")).await.unwrap();
+    outbox
+        .publish_message(&mut tx, &message("whole"))
+        .await
+        .unwrap();
     let mut part = tx.savepoint().await.unwrap();
-    outbox.send(&mut part, &message("part")).await.unwrap();
+    outbox
+        .publish_message(&mut part, &message("part"))
+        .await
+        .unwrap();
     part.rollback().await.unwrap();
     drop(tx);
     receiver.take().unwrap().commit().await.unwrap();
@@ -92,7 +98,7 @@ async fn a_message_arrives_as_it_was_sent<DB: TestDatabase>(service: MessageServ
     let nameless = message("tea").header("", "a");
     let rejected = service
         .outbox
-        .send(&mut transaction, &nameless)
+        .publish_message(&mut transaction, &nameless)
         .await
         .unwrap_err();
     assert!(
@@ -114,10 +120,11 @@ async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabas
     let rounds = stream::iter(0..ROUNDS).map(async |round| {
         let (outbox, received) = (service.outbox.clone(), message("{}"));
         let handled = inbox.process(&received, async |mut tx| {
-            let stored =
-                tokio::spawn(
-                    async move { outbox.send(&mut tx, &message(round.to_string())).await },
-                );
+            let stored = tokio::spawn(async move {
+                outbox
+                    .publish_message(&mut tx, &message(round.to_string()))
+                    .await
+            });
             stored.await.unwrap()
         });
         handled.await.unwrap();
@@ -242,7 +249,10 @@ async fn an_event_is_rejected_while_sqlite_still_rolls_back_its_dropped_transact
     assert_has_no_transaction(&published.unwrap_err());
 
     drop(connection.begin().await.unwrap());
-    let sent = service.outbox.send(&mut connection, &message("tea")).await;
+    let sent = service
+        .outbox
+        .publish_message(&mut connection, &message("tea"))
+        .await;
     assert_has_no_transaction(&sent.unwrap_err());
     assert_eq!(service.left().await, 0);
 }

@@ -87,7 +87,7 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(
     let mut transaction = service.begin().await;
     service
         .outbox
-        .send(&mut transaction, &message("tea"))
+        .publish_message(&mut transaction, &message("tea"))
         .await
         .unwrap();
     sleep(Duration::from_millis(300)).await;
@@ -290,7 +290,10 @@ async fn a_row_above_the_size_limit_is_a_dead_letter() {
 async fn a_message_above_the_size_limit_is_rejected<DB: TestDatabase>(service: MessageService<DB>) {
     let large = Message::new("large", "order.placed", vec![0; (64 << 20) + 1]);
     let mut transaction = service.begin().await;
-    let sent = service.outbox.send(&mut transaction, &large).await;
+    let sent = service
+        .outbox
+        .publish_message(&mut transaction, &large)
+        .await;
     assert!(sent.unwrap_err().to_string().contains("64 MiB"));
     assert!(service.outbox.statement(&large).is_err());
 }
@@ -522,7 +525,7 @@ async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(service: Messa
     let mut transaction = service.begin().await;
     service
         .outbox
-        .send(&mut transaction, &message("tea"))
+        .publish_message(&mut transaction, &message("tea"))
         .await
         .unwrap();
     sleep(Duration::from_millis(700)).await;

@@ -41,7 +41,10 @@ async fn an_outbox_can_have_another_table<DB: TestDatabase>(service: MessageServ
     let mut transaction = service.begin().await;
     for body in ["rejected", "tea"] {
         let message = message(body).ordered_by("key");
-        outbox.send(&mut transaction, &message).await.unwrap();
+        outbox
+            .publish_message(&mut transaction, &message)
+            .await
+            .unwrap();
     }
     transaction.commit().await.unwrap();
 

@@ -307,7 +307,10 @@ async fn the_old_outbox_and_inbox_work_on_newer_tables<DB: Backend>(database: Da
     for id in ["before", "after"] {
         let message = Message::new(id, "order.placed", "{}");
         let mut transaction = pool.begin().await.unwrap();
-        outbox.send(&mut transaction, &message).await.unwrap();
+        outbox
+            .publish_message(&mut transaction, &message)
+            .await
+            .unwrap();
         transaction.commit().await.unwrap();
         assert!(is_handled(&message).await);
         if id == "after" {

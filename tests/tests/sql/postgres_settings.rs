@@ -48,7 +48,10 @@ async fn assert_works(pool: &PgPool) {
     let text = r"\x00 'é' 日本 🍵";
     let message = Message::new(text, "order.placed", &b"\0\\\xff"[..]).ordered_by(text);
     let mut transaction = pool.begin().await.unwrap();
-    outbox.send(&mut transaction, &message).await.unwrap();
+    outbox
+        .publish_message(&mut transaction, &message)
+        .await
+        .unwrap();
     transaction.commit().await.unwrap();
     let (sender, mut receiver) = unbounded_channel();
     let mut published = None;

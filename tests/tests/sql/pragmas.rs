@@ -94,7 +94,7 @@ async fn order(
     for event in [format!("{item} ordered"), format!("{item} paid")] {
         let message = Message::from_event(&Placed(event)).unwrap();
         let message = message.ordered_by("customer");
-        outbox.send(&mut tx, &message).await.unwrap();
+        outbox.publish_message(&mut tx, &message).await.unwrap();
     }
     if item == "sold out" {
         return StatusCode::GONE;

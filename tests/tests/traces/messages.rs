@@ -7,8 +7,8 @@ use futures_util::future::join;
 use idempotent_runtime::{
     idempotent,
     messages::{
-        Consumer, Delivery, Event, InProcessBus, Inbox, Message, MessageBusSettings, Nats,
-        NatsPublisher, Outbox, Publisher, RabbitMq, RabbitPublisher, Relay,
+        Consumer, Delivery, Event, InProcessBus, Inbox, Message, MessageBusSettings, NatsPublisher,
+        NatsSubscription, Outbox, Publisher, RabbitMqPublisher, RabbitMqSubscription, Relay,
     },
 };
 use idempotent_tests::{
@@ -142,9 +142,9 @@ async fn a_delivery_and_its_retry_continue_the_trace_in_process() {
 async fn a_delivery_and_its_retry_continue_the_trace_over_rabbitmq() {
     let (file, server) = (SqliteFile::new(), RabbitServer::start());
     let shop = Shop::new(&file).await;
-    let queue = RabbitMq::new(&server.url(), "billing").unwrap();
+    let queue = RabbitMqSubscription::new(&server.url(), "billing").unwrap();
     let consuming = Box::pin(queue.run(shop.billing().await, pending::<()>()));
-    shop.assert_one_trace(RabbitPublisher::new(&server.url()).unwrap(), consuming)
+    shop.assert_one_trace(RabbitMqPublisher::new(&server.url()).unwrap(), consuming)
         .await;
 }
 
@@ -152,7 +152,7 @@ async fn a_delivery_and_its_retry_continue_the_trace_over_rabbitmq() {
 async fn a_delivery_and_its_retry_continue_the_trace_over_nats() {
     let (file, server) = (SqliteFile::new(), NatsServer::start(&[]));
     let shop = Shop::new(&file).await;
-    let stream = Nats::new(&server.url(), "billing").unwrap();
+    let stream = NatsSubscription::new(&server.url(), "billing").unwrap();
     let consuming = Box::pin(stream.run(shop.billing().await, pending::<()>()));
     shop.assert_one_trace(NatsPublisher::new(&server.url()).unwrap(), consuming)
         .await;

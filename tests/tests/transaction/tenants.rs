@@ -54,7 +54,7 @@ async fn order(tx: &mut PgConnection, outbox: &PostgresOutbox, first: &str) -> s
     sqlx::raw_sql(AssertSqlSafe(first))
         .execute(&mut *tx)
         .await?;
-    outbox.send(tx, &event()).await?;
+    outbox.publish_message(tx, &event()).await?;
     tx.execute("INSERT INTO tenant.orders VALUES ('tea')")
         .await?;
     Ok(())
@@ -300,7 +300,7 @@ async fn a_cancelled_event_leaves_the_handler_its_own_role() {
         let mut transaction = service.pool.begin().await.unwrap();
         transaction.execute(ROLE).await.unwrap();
         let has_ended = {
-            let mut sent = pin!(service.outbox.send(&mut transaction, &message));
+            let mut sent = pin!(service.outbox.publish_message(&mut transaction, &message));
             let mut left = polls;
             std::future::poll_fn(|context| {
                 left -= 1;

@@ -59,9 +59,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// ```no_run
 /// # #[cfg(feature = "sqlite")]
 /// # async fn consume(billing: idempotent_runtime::messages::Consumer<sqlx::Sqlite>, shutdown: impl Future) -> Result<(), Box<dyn std::error::Error>> {
-/// use idempotent_runtime::messages::Nats;
+/// use idempotent_runtime::messages::NatsSubscription;
 ///
-/// let nats = Nats::new("nats://127.0.0.1:4222", "billing")?;
+/// let nats = NatsSubscription::new("nats://127.0.0.1:4222", "billing")?;
 /// nats.run(billing, shutdown).await?;
 /// # Ok(())
 /// # }
@@ -131,7 +131,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 ///   `x-idempotent-raw-headers`, as Base64, or before the body if they exceed 42 KiB. Do not move it
 ///   back, but publish it again with correct headers. A consumer falls behind if more than about one
 ///   such message arrives in a second.
-pub struct Nats {
+pub struct NatsSubscription {
     connection: Connection,
     name: String,
     inbox_name: Option<String>,
@@ -149,7 +149,7 @@ struct Binding {
     pattern: String,
 }
 
-impl Nats {
+impl NatsSubscription {
     /// Configures the subscription with this name, on the server at `nats://host:port` or
     /// `tls://host:port`. For a cluster, list all servers with commas between them. Processes that
     /// use the same name share the messages. The inbox of the consumer must have this name too.
@@ -225,7 +225,7 @@ impl Nats {
     /// different messages. An id with whitespace around it counts as missing.
     ///
     /// ```
-    /// # fn id(nats: idempotent_runtime::messages::Nats) -> idempotent_runtime::messages::Nats {
+    /// # fn id(nats: idempotent_runtime::messages::NatsSubscription) -> idempotent_runtime::messages::NatsSubscription {
     /// nats.message_id(|message| message.header("ce-id").map(str::to_owned))
     /// # }
     /// ```
@@ -301,7 +301,7 @@ impl Nats {
     ) -> Result<Vec<Subscription>, Error> {
         consumer.check()?;
         let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
-        in_bounds("Nats::ack_wait", self.ack_wait, bounds)?;
+        in_bounds("NatsSubscription::ack_wait", self.ack_wait, bounds)?;
         let name = self.name.clone();
         self.name.insert_str(0, &consumer.settings.endpoint_prefix);
         check_name("consumer name", &self.name)?;
@@ -330,7 +330,12 @@ impl Nats {
                 self.order,
             )?);
         }
-        check_inbox_name("Nats", &name, self.inbox_name.as_deref(), consumer)?;
+        check_inbox_name(
+            "NatsSubscription",
+            &name,
+            self.inbox_name.as_deref(),
+            consumer,
+        )?;
         let patterns = self.bindings.iter().map(|binding| &*binding.pattern);
         warn_of_unbound_handlers(consumer, &patterns.collect::<Vec<_>>(), ">");
         Ok(subscriptions)
@@ -338,12 +343,12 @@ impl Nats {
 }
 
 struct ConsumerLoop<DB: SqlDatabase> {
-    nats: Nats,
+    nats: NatsSubscription,
     dispatcher: Dispatcher<DB>,
     /// The messages of all bindings wait here, where a shutdown can still return them.
     handlers: Semaphore,
-    /// Cancels the handlers when [`Nats::run`] ends or is dropped. Otherwise their progress reports
-    /// would keep the messages from other replicas.
+    /// Cancels the handlers when [`NatsSubscription::run`] ends or is dropped. Otherwise their
+    /// progress reports would keep the messages from other replicas.
     abort: CancellationToken,
 }
 
@@ -583,7 +588,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
     }
 
     async fn store_copy(&self, received: &Received, failed: &FailedDelivery) -> Outcome {
-        let Nats {
+        let NatsSubscription {
             connection, name, ..
         } = &self.nats;
         let jetstream = connection.jetstream().await?;
@@ -618,9 +623,9 @@ async fn report_progress(delivery: &Delivery, interval: Duration) -> Infallible 
     }
 }
 
-impl fmt::Debug for Nats {
+impl fmt::Debug for NatsSubscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Nats")
+        f.debug_struct("NatsSubscription")
             .field("name", &self.name)
             .field("connection", &self.connection)
             .finish_non_exhaustive()

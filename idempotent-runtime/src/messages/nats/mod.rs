@@ -10,4 +10,4 @@ mod options;
 mod topology;
 mod check;
 
-pub use self::{consumer::Nats, options::NatsOptions, publisher::NatsPublisher};
+pub use self::{consumer::NatsSubscription, options::NatsOptions, publisher::NatsPublisher};

@@ -12,18 +12,19 @@ use crate::{error::Error, messages::outcome::Failure, tls};
 /// it would try expired credentials for ever.
 const MAX_RECONNECTS: usize = 16;
 
-/// How [`Nats`](super::Nats) and [`NatsPublisher`](super::NatsPublisher) connect. Default: no
-/// credentials, and [TLS](crate::guide::servers#tls) only if the address or the server asks for it.
+/// How [`NatsSubscription`](super::NatsSubscription) and [`NatsPublisher`](super::NatsPublisher)
+/// connect. Default: no credentials, and [TLS](crate::guide::servers#tls) only if the address or
+/// the server asks for it.
 ///
 /// ```
 /// # fn connect(url: &str, password: String) -> Result<(), idempotent_runtime::Error> {
-/// use idempotent_runtime::messages::{Nats, NatsOptions, NatsPublisher};
+/// use idempotent_runtime::messages::{NatsOptions, NatsPublisher, NatsSubscription};
 ///
 /// let options = NatsOptions::default()
 ///     .user_and_password("billing", password)
 ///     .root_certificates("/etc/nats/ca.pem");
 /// let publisher = NatsPublisher::new(url)?.options(options.clone());
-/// let nats = Nats::new(url, "billing")?.options(options);
+/// let nats = NatsSubscription::new(url, "billing")?.options(options);
 /// # Ok(())
 /// # }
 /// ```

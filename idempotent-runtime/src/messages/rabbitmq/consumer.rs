@@ -23,7 +23,7 @@ use super::{
     local_queue::{self, Registration},
     message::{Received, earlier_deliveries, is_uncounted},
     parse,
-    publisher::RabbitPublisher,
+    publisher::RabbitMqPublisher,
     topology::{
         Binding, QueueType, dead_letter_queue, declare_and_bind, declare_failure_queues,
         retry_queue, retry_queue_number, setup_failure, unhandled_queue,
@@ -65,9 +65,9 @@ const UNREADABLE_MESSAGE: &str = "a message cannot be read, and has closed the c
 /// ```no_run
 /// # #[cfg(feature = "sqlite")]
 /// # async fn consume(billing: idempotent_runtime::messages::Consumer<sqlx::Sqlite>, shutdown: impl Future) -> Result<(), Box<dyn std::error::Error>> {
-/// use idempotent_runtime::messages::RabbitMq;
+/// use idempotent_runtime::messages::RabbitMqSubscription;
 ///
-/// let queue = RabbitMq::new("amqp://guest:guest@127.0.0.1:5672", "billing")?;
+/// let queue = RabbitMqSubscription::new("amqp://guest:guest@127.0.0.1:5672", "billing")?;
 /// queue.run(billing, shutdown).await?;
 /// # Ok(())
 /// # }
@@ -136,7 +136,7 @@ const UNREADABLE_MESSAGE: &str = "a message cannot be read, and has closed the c
 /// New queues are quorum queues. RabbitMQ counts the deliveries of their messages, and stores the
 /// messages on several nodes of a cluster. Choose [classic queues](Self::classic) if throughput
 /// matters more.
-pub struct RabbitMq {
+pub struct RabbitMqSubscription {
     uri: AMQPUri,
     queue: String,
     inbox_name: Option<String>,
@@ -147,7 +147,7 @@ pub struct RabbitMq {
     drain: Duration,
 }
 
-impl RabbitMq {
+impl RabbitMqSubscription {
     /// Configures the queue with this name, on the broker at
     /// `amqp://user:password@host:port/vhost`. The inbox of the consumer must have the same name.
     /// For a cluster, give the address of its load balancer.
@@ -235,7 +235,7 @@ impl RabbitMq {
     /// and different ids for different messages.
     ///
     /// ```
-    /// # fn queue(queue: idempotent_runtime::messages::RabbitMq) -> idempotent_runtime::messages::RabbitMq {
+    /// # fn queue(queue: idempotent_runtime::messages::RabbitMqSubscription) -> idempotent_runtime::messages::RabbitMqSubscription {
     /// queue.message_id(|message| message.header("x-id").map(str::to_owned))
     /// # }
     /// ```
@@ -260,7 +260,7 @@ impl RabbitMq {
     /// connection to RabbitMQ is lost, a new one is opened.
     ///
     /// A queue misses the events that are published before it is bound. So from this call until the
-    /// queue is bound, and again after a lost connection, no [`RabbitPublisher`] of this process
+    /// queue is bound, and again after a lost connection, no [`RabbitMqPublisher`] of this process
     /// publishes to the exchanges of the queue. The events wait in the outbox, and the relay logs
     /// a warning if this takes more than five seconds.
     ///
@@ -289,7 +289,7 @@ impl RabbitMq {
         async move {
             let registration = registration?;
             let consumer_loop = Arc::new(ConsumerLoop {
-                publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
+                publisher: RabbitMqPublisher::to(self.uri.clone(), String::new()),
                 dispatcher: Dispatcher::new(consumer, self.order),
                 rabbit: self,
                 stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
@@ -323,7 +323,12 @@ impl RabbitMq {
                 message that crashes the process: remove `classic`";
             return Err(Error::new(error::ErrorKind::Configuration, reason));
         }
-        check_inbox_name("RabbitMq", &name, self.inbox_name.as_deref(), consumer)?;
+        check_inbox_name(
+            "RabbitMqSubscription",
+            &name,
+            self.inbox_name.as_deref(),
+            consumer,
+        )?;
         let keys = self
             .bindings
             .iter()
@@ -361,10 +366,10 @@ impl RabbitMq {
 }
 
 struct ConsumerLoop<DB: SqlDatabase> {
-    rabbit: RabbitMq,
+    rabbit: RabbitMqSubscription,
     dispatcher: Dispatcher<DB>,
     /// Sends copies of failed messages to the retry queues and to the dead-letter queue.
-    publisher: RabbitPublisher,
+    publisher: RabbitMqPublisher,
     /// The unused part of [`MAX_STUCK_SIZE`].
     stuck_bytes: Semaphore,
 }
@@ -410,7 +415,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         registration: &Registration,
         attempts: &mut Attempts,
     ) -> Result<Session, Failure> {
-        let RabbitMq {
+        let RabbitMqSubscription {
             queue,
             queue_type,
             order,
@@ -570,7 +575,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         }
         let deliveries = earlier_deliveries(&delivery);
         let acker = delivery.acker.clone();
-        let RabbitMq { queue, find_id, .. } = &self.rabbit;
+        let RabbitMqSubscription { queue, find_id, .. } = &self.rabbit;
         let has_handler = |event_type: &str| self.dispatcher.consumer.handles(event_type);
         let mut received = Received::new(delivery, queue, find_id, has_handler);
         let handled = if needs_count {
@@ -612,7 +617,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
     /// Sends a copy of the message to a retry queue, or to the dead-letter queue. Then acknowledges
     /// the message.
     async fn move_to_other_queue(&self, received: Received, acker: &Acker, failed: FailedDelivery) {
-        let RabbitMq {
+        let RabbitMqSubscription {
             queue, queue_type, ..
         } = &self.rabbit;
         let message = &received.message;
@@ -687,9 +692,9 @@ async fn acknowledge(acker: &Acker) {
     }
 }
 
-impl fmt::Debug for RabbitMq {
+impl fmt::Debug for RabbitMqSubscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RabbitMq")
+        f.debug_struct("RabbitMqSubscription")
             .field("queue", &self.queue)
             .field("host", &self.uri.authority.host)
             .field("port", &self.uri.authority.port)

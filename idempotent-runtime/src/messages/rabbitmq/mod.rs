@@ -16,7 +16,7 @@ use lapin::{
 };
 use tokio::time::timeout;
 
-pub use self::{consumer::RabbitMq, publisher::RabbitPublisher};
+pub use self::{consumer::RabbitMqSubscription, publisher::RabbitMqPublisher};
 use crate::{
     error::{Error, ErrorKind},
     server_url::has_unencoded_password,

@@ -44,20 +44,20 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(5);
 /// are persistent, and have their id and type in the properties `message_id` and `type`.
 ///
 /// The publisher waits until the consumers of this process have bound their queues: see
-/// [`RabbitMq::run`](super::RabbitMq::run).
+/// [`RabbitMqSubscription::run`](super::RabbitMqSubscription::run).
 ///
 /// ```no_run
 /// # async fn publish() -> Result<(), Box<dyn std::error::Error>> {
-/// use idempotent_runtime::messages::{Message, Publisher, RabbitPublisher};
+/// use idempotent_runtime::messages::{Message, Publisher, RabbitMqPublisher};
 ///
-/// let events = RabbitPublisher::new("amqp://guest:guest@127.0.0.1:5672")?;
+/// let events = RabbitMqPublisher::new("amqp://guest:guest@127.0.0.1:5672")?;
 /// let message = Message::new("payment-17", "order.placed", r#"{"order":17}"#);
 /// assert_eq!(events.publish(&[message]).await, Ok(vec![Ok(())])); // an error if no queue is bound
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug)]
-pub struct RabbitPublisher {
+pub struct RabbitMqPublisher {
     uri: AMQPUri,
     exchange: String,
     confirm_timeout: Duration,
@@ -77,7 +77,7 @@ struct SentBatch {
     is_rejected: bool,
 }
 
-impl RabbitPublisher {
+impl RabbitMqPublisher {
     /// Publishes to the exchange `events` of the broker at `amqp://user:password@host:port/vhost`.
     ///
     /// # Errors
@@ -122,7 +122,7 @@ impl RabbitPublisher {
     /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
     pub fn try_confirm_timeout(mut self, limit: Duration) -> Result<Self, Error> {
         let min = Duration::from_millis(1);
-        self.confirm_timeout = at_least("RabbitPublisher::try_confirm_timeout", limit, &min)?;
+        self.confirm_timeout = at_least("RabbitMqPublisher::try_confirm_timeout", limit, &min)?;
         Ok(self)
     }
 
@@ -332,7 +332,7 @@ fn failure(error: &lapin::Error) -> Failure {
 }
 
 #[async_trait]
-impl Publisher for RabbitPublisher {
+impl Publisher for RabbitMqPublisher {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
         let events: Result<Vec<_>, _> = messages.iter().map(Publishing::event).collect();
         self.send(&events?).await

@@ -73,7 +73,10 @@ async fn each_event_takes_effect_once_while_each_node_is_killed_in_turn() {
     let enqueue = async |paid: Paid| {
         let mut transaction = payments.pool.begin_with("BEGIN IMMEDIATE").await.unwrap();
         let message = Message::new(&paid.item, PAID, paid.json());
-        outbox.send(&mut transaction, &message).await.unwrap();
+        outbox
+            .publish_message(&mut transaction, &message)
+            .await
+            .unwrap();
         transaction.commit().await.unwrap();
     };
     let mut items = Vec::new();

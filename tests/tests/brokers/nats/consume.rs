@@ -5,7 +5,7 @@ use std::{fs, future::pending, ops::Range, time::Duration};
 use async_nats::jetstream::consumer::{DeliverPolicy, Info, pull};
 use idempotent_runtime::{
     ErrorKind,
-    messages::{Failure, Message, Nats, NatsOptions, NatsPublisher, Publisher as _},
+    messages::{Failure, Message, NatsOptions, NatsPublisher, NatsSubscription, Publisher as _},
 };
 use idempotent_tests::{log::Log, nats::NatsServer, tls::file, wait::eventually};
 use tokio::time::sleep;
@@ -37,7 +37,10 @@ async fn by_default_a_consumer_receives_only_the_events_that_it_handles() {
     let consumer = payments
         .consumer("billing", settings(1).endpoint_prefix("eu."))
         .await;
-    let running = Running::start(Nats::new(broker.url(), "billing").unwrap(), consumer);
+    let running = Running::start(
+        NatsSubscription::new(broker.url(), "billing").unwrap(),
+        consumer,
+    );
     let publisher = NatsPublisher::new(broker.url()).unwrap();
     eventually("the stream exists", async || {
         publish(&publisher, ["cancelled"]).await == [Ok(())]
@@ -100,7 +103,7 @@ async fn a_setup_that_could_lose_messages_is_not_used() {
     broker.publish("one", &paid("tea")).await;
     for (pattern, advice) in [(PAID, "no `max_deliver`"), (">", "once for each stream")] {
         let consumer = payments.consumer("billing", settings(1)).await;
-        let nats = Nats::new(broker.url(), "billing")
+        let nats = NatsSubscription::new(broker.url(), "billing")
             .unwrap()
             .bind("shop", pattern);
         let error = nats
@@ -123,7 +126,7 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
     assert_logs_in(user, options.try_reply_prefix("_INBOX_billing").unwrap()).await;
 
     for url in ["nats://user:secret@host", "nats://user:1#secret@host"] {
-        let error = Nats::new(url, "billing").unwrap_err();
+        let error = NatsSubscription::new(url, "billing").unwrap_err();
         assert!(!format!("{error:?}").contains("secret"));
     }
 }
@@ -133,7 +136,9 @@ async fn an_invalid_option_is_reported_before_the_first_connection() {
     let url = "nats://127.0.0.1:1";
     let payments = Payments::new().await;
     let consumer = payments.consumer("billing", settings(2)).await;
-    let nats = Nats::new(url, "billing").unwrap().ack_wait(Duration::ZERO);
+    let nats = NatsSubscription::new(url, "billing")
+        .unwrap()
+        .ack_wait(Duration::ZERO);
     let run = nats.run(consumer, sleep(Duration::from_mins(1))).await;
     let publisher = || NatsPublisher::new(url).unwrap();
     for (name, result) in [
@@ -169,7 +174,7 @@ async fn a_user_logs_in_with_an_nkey_or_a_credentials_file() {
     let operator = include_str!("../../../certificates/nats-operator.conf");
     assert_logs_in(operator, none().credentials_file(file("nats-user.creds"))).await;
 
-    let nats = Nats::new(TestStream::UNREACHABLE, "billing").unwrap();
+    let nats = NatsSubscription::new(TestStream::UNREACHABLE, "billing").unwrap();
     let nats = nats.options(none().credentials_file("missing.creds"));
     assert_rejected(nats, &["missing.creds"]).await;
 }
@@ -186,7 +191,9 @@ async fn assert_logs_in(config: &str, options: NatsOptions) {
     );
 
     let publisher = publisher.options(options.clone());
-    let nats = Nats::new(&url, "billing").unwrap().options(options.clone());
+    let nats = NatsSubscription::new(&url, "billing")
+        .unwrap()
+        .options(options.clone());
     assert!(!format!("{publisher:?} {nats:?} {options:?}").contains("secret"));
     let running = Running::start(nats, payments.consumer("billing", settings(1)).await);
     eventually("the stream exists", async || {
@@ -200,7 +207,7 @@ async fn assert_logs_in(config: &str, options: NatsOptions) {
 #[tokio::test]
 async fn an_invalid_name_ends_the_consumer_at_once() {
     let payments = Payments::new().await;
-    let nats = |name: &str| Nats::new(TestStream::UNREACHABLE, name).unwrap();
+    let nats = |name: &str| NatsSubscription::new(TestStream::UNREACHABLE, name).unwrap();
     for nats in [
         nats(""),
         nats("two words"),

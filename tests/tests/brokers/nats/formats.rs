@@ -2,7 +2,7 @@
 //! second durable consumer, and receive old events again.
 
 use futures_util::TryStreamExt as _;
-use idempotent_runtime::messages::Nats;
+use idempotent_runtime::messages::NatsSubscription;
 use idempotent_tests::wait::eventually;
 
 use super::TestStream;
@@ -33,10 +33,10 @@ async fn names(broker: &TestStream) -> Vec<String> {
 async fn streams_and_durable_consumers_have_the_names_of_the_fixture() {
     let (broker, payments) = (TestStream::new().await, Payments::new().await);
     let with_defaults = Running::start(
-        Nats::new(broker.url(), "billing").unwrap(),
+        NatsSubscription::new(broker.url(), "billing").unwrap(),
         payments.consumer("billing", settings(1)).await,
     );
-    let nats = Nats::new(broker.url(), "audit").unwrap();
+    let nats = NatsSubscription::new(broker.url(), "audit").unwrap();
     let with_escapes = Running::start(
         nats.bind("my.shop", r"a/b\c.*.>"),
         payments

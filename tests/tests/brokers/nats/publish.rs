@@ -86,7 +86,10 @@ async fn a_missing_confirmation_delays_no_other_ordering_key() {
     let mut transaction = pool.begin().await.unwrap();
     for event_type in ["slow"].into_iter().chain([PAID; 20]) {
         let message = new_message(event_type).ordered_by(event_type);
-        outbox.send(&mut transaction, &message).await.unwrap();
+        outbox
+            .publish_message(&mut transaction, &message)
+            .await
+            .unwrap();
     }
     transaction.commit().await.unwrap();
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::response::Response;
 use futures_util::future::join_all;
-use idempotent_runtime::messages::{Nats, NatsPublisher};
+use idempotent_runtime::messages::{NatsPublisher, NatsSubscription};
 use idempotent_tests::{log::Log, nats::NatsServer};
 use serde_json::{Value, json};
 
@@ -121,7 +121,7 @@ async fn a_stream_that_could_lose_messages_or_is_in_the_way_is_rejected() {
     ];
     join_all(cases.map(async |(stream, cure)| {
         let broker = with_stream(stream).await;
-        let nats = Nats::new(broker.url(), "billing").unwrap();
+        let nats = NatsSubscription::new(broker.url(), "billing").unwrap();
         assert_rejected(nats.bind("shop", PAID), &[cure]).await;
     }))
     .await;
@@ -195,7 +195,11 @@ async fn a_server_that_does_not_let_the_consumer_work_is_rejected() {
     ];
     join_all(cases.map(async |(config, reason)| {
         let server = NatsServer::with_config(&config);
-        assert_rejected(Nats::new(&server.url(), "billing").unwrap(), &[reason]).await;
+        assert_rejected(
+            NatsSubscription::new(&server.url(), "billing").unwrap(),
+            &[reason],
+        )
+        .await;
     }))
     .await;
 }
@@ -219,7 +223,7 @@ async fn a_publisher_says_why_the_server_stores_nothing() {
 
 #[tokio::test]
 async fn two_bindings_cannot_keep_one_order() {
-    let nats = Nats::new(TestStream::UNREACHABLE, "billing").unwrap();
+    let nats = NatsSubscription::new(TestStream::UNREACHABLE, "billing").unwrap();
     let nats = nats.bind("shop", PAID).bind("shop", "cancelled");
     assert_rejected(nats.in_order(), &["one binding"]).await;
 }

@@ -13,7 +13,7 @@ use async_nats::{
 };
 use idempotent_runtime::{
     Error,
-    messages::{Consumer, Message, Nats, NatsPublisher, RawMessage},
+    messages::{Consumer, Message, NatsPublisher, NatsSubscription, RawMessage},
     store::SqlDatabase,
 };
 use idempotent_tests::{nats::NatsServer, wait::eventually};
@@ -110,7 +110,7 @@ impl TestStream {
 }
 
 impl Broker for TestStream {
-    type Source = Nats;
+    type Source = NatsSubscription;
     type Publisher = NatsPublisher;
     type Raw = StreamMessage;
 
@@ -155,8 +155,10 @@ impl Broker for TestStream {
         name.to_owned()
     }
 
-    fn source_at(&mut self, url: &str, name: &str) -> Nats {
-        let nats = Nats::new(url, name).unwrap().bind_all(self.name());
+    fn source_at(&mut self, url: &str, name: &str) -> NatsSubscription {
+        let nats = NatsSubscription::new(url, name)
+            .unwrap()
+            .bind_all(self.name());
         nats.ack_wait(self.ack_wait)
     }
 
@@ -283,7 +285,7 @@ impl Broker for TestStream {
     }
 }
 
-impl Source for Nats {
+impl Source for NatsSubscription {
     fn new(url: &str, name: &str) -> Result<Self, Error> {
         Ok(Self::new(url, name)?.ack_wait(Duration::from_secs(1)))
     }

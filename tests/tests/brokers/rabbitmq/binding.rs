@@ -4,7 +4,7 @@ use std::{future::pending, time::Duration};
 
 use idempotent_runtime::{
     Error,
-    messages::{Failure, Outbox, Publisher as _, RabbitMq, RabbitPublisher, Relay},
+    messages::{Failure, Outbox, Publisher as _, RabbitMqPublisher, RabbitMqSubscription, Relay},
 };
 use idempotent_tests::{log::Log, wait::eventually};
 use sqlx::Sqlite;
@@ -36,7 +36,7 @@ async fn consumer(
     name: &str,
 ) -> impl Future<Output = Result<(), Error>> + use<> {
     let consumer = payments.consumer(name, settings(1)).await;
-    let rabbit = RabbitMq::new(url, name).unwrap();
+    let rabbit = RabbitMqSubscription::new(url, name).unwrap();
     rabbit.run(consumer, pending::<()>())
 }
 
@@ -50,7 +50,7 @@ async fn assert_that_no_consumer_misses_an_event(url: &str, after_start: impl As
 
     tokio::spawn(consumer(&payments, url, "billing").await);
     let mail = consumer(&payments, url, "mail").await;
-    let relay = Relay::new(&outbox, RabbitPublisher::new(url).unwrap());
+    let relay = Relay::new(&outbox, RabbitMqPublisher::new(url).unwrap());
     tokio::spawn(relay.run(pending::<()>()));
     after_start(&log).await;
     eventually("the relay waits or publishes", async || {
@@ -74,7 +74,8 @@ async fn a_consumer_that_is_added_misses_no_event() {
     let (url, payments) = (new_virtual_host().await, Payments::new().await);
     let (log, _guard) = Log::begin();
     let billing = payments.consumer("billing", settings(1)).await;
-    let earlier_version = Running::start(RabbitMq::new(&url, "billing").unwrap(), billing);
+    let earlier_version =
+        Running::start(RabbitMqSubscription::new(&url, "billing").unwrap(), billing);
     eventually("the consumer has started", async || {
         !log.with("handles the messages").is_empty()
     })
@@ -178,7 +179,9 @@ async fn a_publisher_waits_only_for_the_running_consumers_of_its_exchange() {
         exchange.source_at(TestExchange::UNREACHABLE, "billing"),
         exchange.source_at(&url.replace("127.0.0.1", "other-host"), "billing"),
         exchange.source_at(&format!("{url}/other-vhost"), "billing"),
-        RabbitMq::new(&url, "billing").unwrap().bind("other", "#"),
+        RabbitMqSubscription::new(&url, "billing")
+            .unwrap()
+            .bind("other", "#"),
     ] {
         let consumer = payments.consumer("billing", settings(1)).await;
         unbound.push(rabbit.run(consumer, pending::<()>()));
@@ -222,7 +225,7 @@ async fn a_waiting_publisher_reports_an_outage_when_the_consumer_ends() {
     let (url, payments) = (new_virtual_host().await, Payments::new().await);
     let (log, _guard) = Log::begin();
     let mail = consumer(&payments, &url, "mail").await;
-    let publisher = RabbitPublisher::new(&url).unwrap();
+    let publisher = RabbitMqPublisher::new(&url).unwrap();
     let messages = [new_message(PAID)];
     let (outcomes, ()) = tokio::join!(publisher.publish(&messages), async {
         until_the_publisher_waits(&log).await;

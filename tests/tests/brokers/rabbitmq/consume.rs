@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     ErrorKind,
-    messages::{Failure, MessageBusSettings, Publisher as _, RabbitMq, RabbitPublisher},
+    messages::{
+        Failure, MessageBusSettings, Publisher as _, RabbitMqPublisher, RabbitMqSubscription,
+    },
 };
 use idempotent_tests::{log::Log, rabbitmq::RabbitServer, wait::eventually};
 use lapin::{
@@ -195,7 +197,7 @@ async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
         payments.handled().await == 20
     })
     .await;
-    let publisher = RabbitPublisher::new(&server.url()).unwrap();
+    let publisher = RabbitMqPublisher::new(&server.url()).unwrap();
     let publisher = publisher
         .try_confirm_timeout(Duration::from_secs(1))
         .unwrap();
@@ -218,7 +220,10 @@ async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
 #[test]
 fn a_reserved_character_in_a_password_is_an_error_that_asks_for_percent_encoding() {
     for url in ["amqp://user:1#secret@host", "amqp://user:1/secret@host/%2f"] {
-        let message = format!("{:?}", RabbitMq::new(url, "billing").unwrap_err());
+        let message = format!(
+            "{:?}",
+            RabbitMqSubscription::new(url, "billing").unwrap_err()
+        );
         assert!(message.contains("percent-encoded"), "{message}");
         assert!(!message.contains("secret"), "{message}");
     }
@@ -227,7 +232,7 @@ fn a_reserved_character_in_a_password_is_an_error_that_asks_for_percent_encoding
 #[tokio::test]
 async fn an_invalid_name_ends_the_consumer_at_once() {
     let payments = Payments::new().await;
-    let rabbit = |queue: &str| RabbitMq::new("amqp://127.0.0.1:1", queue).unwrap();
+    let rabbit = |queue: &str| RabbitMqSubscription::new("amqp://127.0.0.1:1", queue).unwrap();
     for rabbit in [
         rabbit(""),
         rabbit("amq.queue"),
@@ -248,7 +253,7 @@ async fn without_a_routing_key_and_a_type_the_exchange_names_the_event() {
     let (log, _guard) = Log::begin();
     let url = new_virtual_host().await;
     let (exchange, payments) = (TestExchange::at(&url).await, Payments::new().await);
-    let source = RabbitMq::new(&url, exchange.queue("billing")).unwrap();
+    let source = RabbitMqSubscription::new(&url, exchange.queue("billing")).unwrap();
     let consumer = payments.consumer("billing", settings(2)).await;
     let running = Running::start(source.inbox_name("billing").bind(PAID, ""), consumer);
     exchange.until_consumed("billing").await;

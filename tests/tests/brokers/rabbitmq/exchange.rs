@@ -4,7 +4,7 @@ use std::{sync::Arc, thread, time::Duration};
 
 use idempotent_runtime::{
     Error,
-    messages::{Consumer, Message, RabbitMq, RabbitPublisher, RawMessage},
+    messages::{Consumer, Message, RabbitMqPublisher, RabbitMqSubscription, RawMessage},
     store::SqlDatabase,
 };
 use idempotent_tests::{rabbitmq::RabbitServer, wait::eventually};
@@ -105,8 +105,8 @@ impl TestExchange {
 }
 
 impl Broker for TestExchange {
-    type Source = RabbitMq;
-    type Publisher = RabbitPublisher;
+    type Source = RabbitMqSubscription;
+    type Publisher = RabbitMqPublisher;
     type Raw = BasicProperties;
 
     const UNREACHABLE: &str = "amqp://127.0.0.1:1";
@@ -134,10 +134,12 @@ impl Broker for TestExchange {
         format!("{}.{name}", self.name)
     }
 
-    fn source_at(&mut self, url: &str, name: &str) -> RabbitMq {
+    fn source_at(&mut self, url: &str, name: &str) -> RabbitMqSubscription {
         let queue = self.queue(name);
         self.queues.push(queue.clone());
-        let source = RabbitMq::new(url, queue).unwrap().inbox_name(name);
+        let source = RabbitMqSubscription::new(url, queue)
+            .unwrap()
+            .inbox_name(name);
         source.bind(&self.name, "#")
     }
 
@@ -181,8 +183,10 @@ impl Broker for TestExchange {
         (self.connection, self.channel) = connect(&self.url).await;
     }
 
-    fn publisher(&self, url: &str, confirm_timeout: Duration) -> RabbitPublisher {
-        let publisher = RabbitPublisher::new(url).unwrap().try_exchange(&self.name);
+    fn publisher(&self, url: &str, confirm_timeout: Duration) -> RabbitMqPublisher {
+        let publisher = RabbitMqPublisher::new(url)
+            .unwrap()
+            .try_exchange(&self.name);
         publisher
             .unwrap()
             .try_confirm_timeout(confirm_timeout)
@@ -239,7 +243,7 @@ impl Broker for TestExchange {
     }
 }
 
-impl Source for RabbitMq {
+impl Source for RabbitMqSubscription {
     fn new(url: &str, name: &str) -> Result<Self, Error> {
         Self::new(url, name)
     }

@@ -9,8 +9,8 @@ use axum::{
     routing::{get, post},
 };
 use idempotent_runtime::messages::{
-    Consumer, Delivery, Failure, Inbox, Message, MessageBusSettings, Outbox, RabbitMq,
-    RabbitPublisher, Relay,
+    Consumer, Delivery, Failure, Inbox, Message, MessageBusSettings, Outbox, RabbitMqPublisher,
+    RabbitMqSubscription, Relay,
 };
 use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, shutdown_signal};
 use idempotent_tests::{
@@ -75,9 +75,10 @@ async fn run(
     let stop_consumers = CancellationToken::new();
 
     // From these calls of `run` on, the relay waits until both queues are bound.
-    let billing = RabbitMq::new(url, "billing")?.run(billing, stop_consumers.cancelled());
-    let mail = RabbitMq::new(url, "mail")?.run(mail, stop_consumers.cancelled());
-    let relay = Relay::new(&outbox, RabbitPublisher::new(url)?);
+    let subscribe = |name| RabbitMqSubscription::new(url, name);
+    let billing = subscribe("billing")?.run(billing, stop_consumers.cancelled());
+    let mail = subscribe("mail")?.run(mail, stop_consumers.cancelled());
+    let relay = Relay::new(&outbox, RabbitMqPublisher::new(url)?);
     let relay = async {
         relay.run(stop_relay.cancelled()).await;
         stop_consumers.cancel();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::messages::{Failure, Message, Publisher as _, RabbitPublisher};
+use idempotent_runtime::messages::{Failure, Message, Publisher as _, RabbitMqPublisher};
 use idempotent_tests::wait::eventually;
 use lapin::{
     ExchangeKind,
@@ -13,8 +13,8 @@ use lapin::{
 use super::exchange::TestExchange;
 use crate::broker::{Broker as _, is_temporary, new_message, publish};
 
-fn publisher(exchange: &TestExchange, url: &str) -> RabbitPublisher {
-    let publisher = RabbitPublisher::new(url).unwrap();
+fn publisher(exchange: &TestExchange, url: &str) -> RabbitMqPublisher {
+    let publisher = RabbitMqPublisher::new(url).unwrap();
     publisher.try_exchange(exchange.name()).unwrap()
 }
 
@@ -55,7 +55,7 @@ async fn a_message_without_permission_is_a_temporary_failure() {
     let declared =
         channel.exchange_declare(name.as_str().into(), ExchangeKind::Topic, options, none);
     declared.await.unwrap();
-    let publisher = RabbitPublisher::new(exchange.url())
+    let publisher = RabbitMqPublisher::new(exchange.url())
         .unwrap()
         .try_exchange(&name)
         .unwrap();
@@ -103,7 +103,7 @@ async fn an_ipv6_address_is_not_replaced_by_localhost() {
 
 #[tokio::test]
 async fn a_message_without_an_id_fails_permanently() {
-    let publisher = RabbitPublisher::new(TestExchange::UNREACHABLE).unwrap();
+    let publisher = RabbitMqPublisher::new(TestExchange::UNREACHABLE).unwrap();
     let nameless = Message::new("", "paid", "{}");
     let rejected = publisher.publish(&[nameless]).await;
     assert!(
@@ -114,7 +114,7 @@ async fn a_message_without_an_id_fails_permanently() {
 
 #[test]
 fn an_invalid_option_is_reported_before_the_first_connection() {
-    let publisher = || RabbitPublisher::new("amqp://127.0.0.1:1").unwrap();
+    let publisher = || RabbitMqPublisher::new("amqp://127.0.0.1:1").unwrap();
     for (name, result) in [
         ("255 bytes", publisher().try_exchange(&"x".repeat(256))),
         (

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::messages::{MessageBusSettings, RabbitMq};
+use idempotent_runtime::messages::{MessageBusSettings, RabbitMqSubscription};
 use idempotent_tests::{log::Log, wait::eventually};
 use lapin::{
     options::{BasicGetOptions, BasicRejectOptions, QueueDeclareOptions},
@@ -211,6 +211,6 @@ async fn a_policy_with_a_maximum_length_drops_no_dead_letter() {
 
 #[tokio::test]
 async fn a_classic_queue_cannot_be_in_order() {
-    let rabbit = RabbitMq::new(TestExchange::UNREACHABLE, "billing").unwrap();
+    let rabbit = RabbitMqSubscription::new(TestExchange::UNREACHABLE, "billing").unwrap();
     assert_rejected(rabbit.classic().in_order(), &["`classic`"]).await;
 }

@@ -2,7 +2,9 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use idempotent_runtime::messages::{Consumer, Delivery, Inbox, MessageBusSettings, RabbitMq};
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Inbox, MessageBusSettings, RabbitMqSubscription,
+};
 use idempotent_tests::process::{arguments, is_listening};
 use sqlx::postgres::PgPoolOptions;
 
@@ -21,7 +23,7 @@ async fn write_invoices_until_the_process_is_killed() {
         invoice.bind(placed.order).execute(&mut *tx).await?;
         Ok(())
     });
-    let queue = RabbitMq::new(&arguments.broker, "billing").unwrap();
+    let queue = RabbitMqSubscription::new(&arguments.broker, "billing").unwrap();
     // Nobody connects to this address.
     is_listening(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     queue

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, PostgresStore, Tx, idempotent,
-    messages::{Event, Inbox, Outbox, RabbitPublisher, Relay},
+    messages::{Event, Inbox, Outbox, RabbitMqPublisher, Relay},
 };
 use idempotent_tests::process::{arguments, is_listening};
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ async fn serve_until_the_process_is_killed() {
     let store = PostgresStore::new(pool.clone(), "shop").await.unwrap();
     let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
     let outbox = Outbox::new(pool, "shop").await.unwrap();
-    let publisher = RabbitPublisher::new(&arguments.broker).unwrap();
+    let publisher = RabbitMqPublisher::new(&arguments.broker).unwrap();
     let relay = Relay::new(&outbox, publisher)
         .try_lease(std::time::Duration::from_secs(2))
         .unwrap();
