@@ -2,6 +2,8 @@
 #
 # The metric names are the defaults of metrics-exporter-prometheus. All replicas of a service must
 # have the same `job`. They read their gauges from one store, so the rules take the maximum.
+# A new process reports them only after 30 seconds. So the rules keep the last value for three
+# minutes, or a deployment would resolve their alerts.
 #
 # `increase` misses an event that comes before the first scrape of its counter. So the rules for
 # single events also fire if a counter is above 0, unless it had the same value 15 minutes ago.
@@ -65,7 +67,7 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyrecordnotprepared
 
       - alert: IdempotencyWorkflowParked
-        expr: max by (job) (idempotency_journals_parked) > 0
+        expr: max by (job) (last_over_time(idempotency_journals_parked[3m])) > 0
         for: 10m
         labels:
           severity: warning
@@ -74,7 +76,7 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowparked
 
       - alert: IdempotencyWorkflowPaused
-        expr: max by (job) (idempotency_journals_paused) > 0
+        expr: max by (job) (last_over_time(idempotency_journals_paused[3m])) > 0
         for: 30m
         labels:
           severity: warning
@@ -83,8 +85,8 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowpaused
 
       - alert: IdempotencyWorkflowCrashing
-        expr: max by (job) (max_over_time(idempotency_journals_crashing[2m])) > 0
-        for: 5m
+        expr: max by (job) (max_over_time(idempotency_journals_crashing[3m])) > 0
+        for: 6m
         labels:
           severity: warning
         annotations:
@@ -92,7 +94,7 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowcrashing
 
       - alert: IdempotencyWorkerLagging
-        expr: max by (job, workflow) (idempotency_worker_lag) > 300
+        expr: max by (job, workflow) (last_over_time(idempotency_worker_lag[3m])) > 300
         for: 5m
         labels:
           severity: critical
@@ -101,7 +103,7 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkerlagging
 
       - alert: IdempotencyJournalStuck
-        expr: max by (job) (idempotency_stuck_journal_age) > 3600
+        expr: max by (job) (last_over_time(idempotency_stuck_journal_age[3m])) > 3600
         for: 5m
         labels:
           severity: warning
@@ -110,7 +112,7 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyjournalstuck
 
       - alert: IdempotencyJournalOld
-        expr: max by (job) (idempotency_oldest_journal_age) > 4 * 7 * 24 * 3600
+        expr: max by (job) (last_over_time(idempotency_oldest_journal_age[3m])) > 4 * 7 * 24 * 3600
         for: 1h
         labels:
           severity: info
@@ -185,12 +187,12 @@ groups:
       # But the default retries of an event end after 64 minutes, so they cannot explain a longer lag.
       - alert: OutboxLagging
         expr: |
-          max by (job) (outbox_lag) > 300
+          max by (job) (last_over_time(outbox_lag[3m])) > 300
           unless group by (job) (
             0 < rate(outbox_failed[7m]) <= rate(inbox_failed[7m])
             or 0 < rate(outbox_failed[7m]) <= rate(inbox_unhandled[7m])
           )
-          or max by (job) (outbox_lag) > 4200
+          or max by (job) (last_over_time(outbox_lag[3m])) > 4200
         for: 5m
         labels:
           severity: critical
@@ -198,8 +200,16 @@ groups:
           summary: Events wait in the outbox for more than five minutes.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#outboxlagging
 
+      # A new relay sets `outbox_counted_at` at its start, and `outbox_lag` only after its first read.
+      # So the second part keeps this alert firing until a relay has really read the outbox.
       - alert: OutboxRelayStalled
-        expr: time() - max by (job) (outbox_counted_at) > 600
+        expr: |
+          time() - max by (job) (last_over_time(outbox_counted_at[3m])) > 600
+          or (
+            group by (job) (ALERTS{alertname="OutboxRelayStalled"})
+            and group by (job) (last_over_time(outbox_counted_at[3m]))
+            unless group by (job) (outbox_lag and time() - outbox_counted_at <= 600)
+          )
         labels:
           severity: critical
         annotations:

@@ -509,6 +509,8 @@ tests:
         values: 0x35
       - series: outbox_counted_at{job="one-relay-left", instance="b"}
         values: 0+60x35
+      - series: outbox_counted_at{job="relay-removed", instance="a"}
+        values: 0+60x5 stale
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="OutboxRelayStalled", alertstate="firing"})
         eval_time: 14m
@@ -671,3 +673,61 @@ tests:
         eval_time: 80m
         exp_samples:
           - { labels: '{}', value: 1 }
+
+  # A deployment after 80 minutes. The new process reports its gauges three minutes after the old one,
+  # and the cause ends after 95 minutes.
+  - interval: 1m
+    input_series:
+      - series: idempotency_journals_parked{job="shop", instance="old"}
+        values: 1x80 stale
+      - series: idempotency_journals_parked{job="shop", instance="new"}
+        values: _x83 1x12 0x10
+      - series: idempotency_journals_paused{job="shop", instance="old"}
+        values: 1x80 stale
+      - series: idempotency_journals_paused{job="shop", instance="new"}
+        values: _x83 1x12 0x10
+      - series: idempotency_journals_crashing{job="shop", instance="old"}
+        values: 1x80 stale
+      - series: idempotency_journals_crashing{job="shop", instance="new"}
+        values: _x83 1x12 0x10
+      - series: idempotency_worker_lag{job="shop", instance="old"}
+        values: 301x80 stale
+      - series: idempotency_worker_lag{job="shop", instance="new"}
+        values: _x83 301x12 0x10
+      - series: idempotency_stuck_journal_age{job="shop", instance="old"}
+        values: 3601x80 stale
+      - series: idempotency_stuck_journal_age{job="shop", instance="new"}
+        values: _x83 3601x12 0x10
+      - series: idempotency_oldest_journal_age{job="shop", instance="old"}
+        values: 2419201x80 stale
+      - series: idempotency_oldest_journal_age{job="shop", instance="new"}
+        values: _x83 2419201x12 0x10
+      - series: outbox_lag{job="shop", instance="old"}
+        values: 301x80 stale
+      - series: outbox_lag{job="shop", instance="new"}
+        values: _x83 301x12 0x10
+      # A new relay reports the time of its start, and reports no lag until it has read the outbox.
+      - series: outbox_counted_at{job="relay", instance="old"}
+        values: 0x80 stale
+      - series: outbox_lag{job="relay", instance="old"}
+        values: 0x80 stale
+      - series: outbox_counted_at{job="relay", instance="new"}
+        values: _x83 4980x12 5760+60x10
+      - series: outbox_lag{job="relay", instance="new"}
+        values: _x96 0x10
+    promql_expr_test:
+      # Each alert fires in each of these 15 minutes.
+      - expr: sum by (alertname) (count_over_time(ALERTS{job!="", alertstate="firing"}[14m30s]))
+        eval_time: 94m
+        exp_samples:
+          - { labels: '{alertname="IdempotencyWorkflowParked"}', value: 15 }
+          - { labels: '{alertname="IdempotencyWorkflowPaused"}', value: 15 }
+          - { labels: '{alertname="IdempotencyWorkflowCrashing"}', value: 15 }
+          - { labels: '{alertname="IdempotencyWorkerLagging"}', value: 15 }
+          - { labels: '{alertname="IdempotencyJournalStuck"}', value: 15 }
+          - { labels: '{alertname="IdempotencyJournalOld"}', value: 15 }
+          - { labels: '{alertname="OutboxLagging"}', value: 15 }
+          - { labels: '{alertname="OutboxRelayStalled"}', value: 15 }
+      - expr: ALERTS{job!=""}
+        eval_time: 100m
+        exp_samples: []
