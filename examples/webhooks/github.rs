@@ -39,6 +39,7 @@ pub(crate) fn route(secret: &str) -> Result<MethodRouter, BoxError> {
 #[idempotent(key = delivery.id, subject = format!("{} {}", uri.path(), delivery.hook_id))]
 async fn handle_delivery(OriginalUri(uri): OriginalUri, delivery: Delivery) -> String {
     // Do the work here. Return a 2xx also for the events that you ignore, such as `ping`.
+    // Return a 503 if a row that you expect is not committed yet.
     let repository = &delivery.payload["repository"]["full_name"];
     format!("handled {} in {repository}\n", delivery.event)
 }

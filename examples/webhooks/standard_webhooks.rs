@@ -40,6 +40,7 @@ pub(crate) fn route(secret: &str, tolerance: Duration) -> Result<MethodRouter, B
 #[idempotent(key = message.id, subject = "webhook:provider")]
 async fn handle_message(message: Message) -> String {
     // Do the work here. Return a 2xx also for the types that you ignore.
+    // Return a 503 if a row that you expect is not committed yet.
     format!("handled {}\n", message.payload["type"])
 }
 

@@ -35,6 +35,7 @@ pub(crate) fn route(secret: &str, tolerance: Duration) -> Result<MethodRouter, B
 #[idempotent(key = event.id, subject = "webhook:stripe")]
 async fn handle_event(event: Event) -> String {
     // Do the work here. Return a 2xx also for the types that you ignore, or Stripe retries.
+    // Return a 503 if a row that you expect is not committed yet.
     format!("handled {}\n", event.r#type)
 }
 

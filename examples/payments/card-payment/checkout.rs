@@ -75,7 +75,7 @@ impl Workflow for Checkout {
         steps.set_reference(format!("order {}", self.order));
 
         let price = steps
-            .transaction("take-order", &self.order, async |tx| {
+            .transaction("take-order", &self.order, async |tx: &mut Tx<Sqlite>| {
                 self.take_order(tx).await
             })
             .await?;
@@ -92,8 +92,9 @@ impl Workflow for Checkout {
             Outcome::Cancelled => ("cancelled", StatusCode::GONE),
             Outcome::Refunded => ("refunded", StatusCode::GONE),
         };
+        let input = (self.order, state);
         steps
-            .transaction("set-state", &(self.order, state), async |tx| {
+            .transaction("set-state", &input, async |tx: &mut Tx<Sqlite>| {
                 self.set_state(tx, state).await
             })
             .await?;

@@ -35,7 +35,7 @@ async fn main() -> Result<(), BoxError> {
     let pool = PgPool::connect(&required("DATABASE_URL")?).await?;
     // Without redirects, a failed connection proves that nothing was sent.
     let client = Client::builder()
-        .redirect(Policy::none())
+        .redirect(Policy::limited(0))
         .timeout(HTTP_TIMEOUT)
         .build()?;
     let shop = Shop {

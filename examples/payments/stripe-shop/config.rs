@@ -60,7 +60,7 @@ fn stripe() -> Result<Stripe, BoxError> {
 /// Without redirects, a failed connection proves that nothing was sent.
 fn http_client() -> reqwest::Result<Client> {
     Client::builder()
-        .redirect(Policy::none())
+        .redirect(Policy::limited(0))
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(HTTP_TIMEOUT)
         .build()

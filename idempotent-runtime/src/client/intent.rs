@@ -84,7 +84,7 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// }
 ///
 /// /// Call this at start-up, and then regularly. `client` has a `Retry`, the credentials,
-/// /// and the redirect policy `Policy::none()`.
+/// /// and the redirect policy `Policy::limited(0)`.
 /// async fn send_all(pool: &PgPool, client: &ClientWithMiddleware) -> sqlx::Result<()> {
 ///     let keys = sqlx::query_scalar::<_, String>("SELECT key FROM intents WHERE problem IS NULL");
 ///     for key in keys.fetch_all(pool).await? {
@@ -107,7 +107,10 @@ const STORED_HEADERS: [HeaderName; 5] = [
 ///         return set_aside(pool, key, "too old: ask the service for the result").await;
 ///     }
 ///     let intent: Intent = serde_json::from_str(&json)?;
-///     let response = client.send(&intent).await?;
+///     let response = match client.send(&intent).await {
+///         Err(error) if error.is_redirect() => return set_aside(pool, key, "redirected").await,
+///         response => response?,
+///     };
 ///     if !response.is_final() {
 ///         return Err(format!("the answer is {}", response.status()).into());
 ///     }

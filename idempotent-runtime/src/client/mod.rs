@@ -44,7 +44,7 @@
 //! # tokio::spawn(async { axum::serve(listener, app).await });
 //! // Following a redirect could turn the POST into a GET, whose 200 would look like a success.
 //! let http = reqwest::Client::builder()
-//!     .redirect(Policy::none())
+//!     .redirect(Policy::limited(0))
 //!     .build()?;
 //! let client = ClientBuilder::new(http).with(Retry::new()).build();
 //! let response = client.post(url).body("tea").send().await?;
@@ -86,7 +86,9 @@
 //! before [`Retry`].
 //!
 //! If the code that sends the request can itself run twice, it needs its own key. In the handler of
-//! a message, use the message id. In a workflow, use the key of the step.
+//! a message, use the message id after a prefix that only this call uses, and never change that
+//! prefix. Without it, the call of a second consumer would look like a retry. In a workflow, use the
+//! key of the step.
 //!
 //! **Use [`Retry`] only for servers that support idempotency keys.** Other servers do the work
 //! again for each attempt.
@@ -148,21 +150,11 @@
 //! its key and its body. After a 301, 302 or 303 it turns a POST into a GET. A 200 then looks like
 //! success although the work was not done, for example if the URL has `http` instead of `https`. And
 //! if the other URL cannot be reached, the connection error hides that the first server may have
-//! done the work. So let the client return these responses:
+//! done the work.
 //!
-//! ```
-//! use reqwest::redirect::Policy;
-//!
-//! let same_request_only = Policy::custom(|redirect| match redirect.status().as_u16() {
-//!     307 | 308 if redirect.previous().len() < 10 => redirect.follow(),
-//!     _ => redirect.stop(),
-//! });
-//! let http = reqwest::Client::builder()
-//!     .redirect(same_request_only)
-//!     .build()?;
-//! # drop(http);
-//! # Ok::<(), reqwest::Error>(())
-//! ```
+//! So build the client with `Policy::limited(0)`, as in the first example. A redirect is then an
+//! error whose `is_connect()` is false: the request may have taken effect. A 3xx without a
+//! `Location` is still a response, which `error_for_status` accepts. So check `is_success()`.
 //!
 //! # Other middlewares
 //!

@@ -44,7 +44,7 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(1);
 ///     .timeout(Duration::from_secs(5))
 ///     .deadline(Duration::from_mins(10));
 /// let http = reqwest::Client::builder()
-///     .redirect(reqwest::redirect::Policy::none())
+///     .redirect(reqwest::redirect::Policy::limited(0))
 ///     .build()?;
 /// let client = ClientBuilder::new(http).with(retry).build();
 /// # drop(client);

@@ -215,7 +215,20 @@ async fn without_the_middleware_the_status_and_headers_count() {
     assert_eq!(rejection.attempts(), 1);
 }
 
-/// The documentation recommends this policy, because a POST that becomes a GET does no work.
+#[tokio::test]
+async fn with_the_documented_policy_a_redirect_is_an_error_that_may_have_taken_effect() {
+    let http = Client::builder().no_proxy().redirect(Policy::limited(0));
+    let client = ClientBuilder::new(http.build().unwrap())
+        .with(quick())
+        .build();
+    for moved in [301, 302, 303, 307, 308] {
+        let server = Server::new([with(moved, "location: /new"), status(200)]).await;
+        let error = client.post(server.url()).send().await.unwrap_err();
+        assert!(error.is_redirect() && !error.is_connect(), "{moved}");
+        assert_eq!(server.seen().len(), 1);
+    }
+}
+
 #[tokio::test]
 async fn a_redirect_is_followed_with_key_and_body_or_not_at_all() {
     let as_it_was = Policy::custom(|redirect| match redirect.status().as_u16() {

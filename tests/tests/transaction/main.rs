@@ -18,6 +18,7 @@ mod disconnect;
 mod shutdown;
 mod after_commit;
 mod upload;
+mod early_webhook;
 #[cfg(feature = "servers")]
 mod pool;
 #[cfg(feature = "servers")]

@@ -16,6 +16,7 @@ use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, shutdown_signal};
 use idempotent_tests::{
     log::Log,
     process::{Process, arguments, is_listening},
+    service::Service,
     sqlite::SqliteFile,
 };
 use sqlx::{Sqlite, SqlitePool};
@@ -36,20 +37,26 @@ use crate::{
 type OrderPlaced = Paid;
 
 /// `pool` is only for this consumer, and has its own file.
-async fn mail_consumer(pool: SqlitePool, url: String) -> Result<Consumer<Sqlite>, BoxError> {
+async fn mail_consumer(
+    name: &'static str,
+    pool: SqlitePool,
+    url: String,
+) -> Result<Consumer<Sqlite>, BoxError> {
     Inbox::migrate(&pool).await?;
-    let inbox = Inbox::new(pool, "mail").await?;
+    let inbox = Inbox::new(pool, name).await?;
     let http = reqwest::Client::builder()
         .timeout(Duration::from_secs(10))
         // Following a redirect could turn the POST into a GET, which sends no mail.
-        .redirect(reqwest::redirect::Policy::none())
+        .redirect(reqwest::redirect::Policy::limited(0))
         .build()?;
     let consumer = Consumer::new(inbox, MessageBusSettings::default())?;
     Ok(consumer.on(move |placed: Delivery<OrderPlaced>, _tx| {
+        // A second call in this handler would need another prefix.
+        let key = format!("{name}/{}", placed.message.id);
         let request = http.post(&url).json(&placed.event);
-        let request = request.header("Idempotency-Key", &placed.message.id);
+        let request = request.header("Idempotency-Key", key);
         async move {
-            // `error_for_status` would accept a redirect.
+            // `error_for_status` would accept a 3xx without a `Location`.
             match request.send().await?.status() {
                 status if status.is_success() => Ok(()),
                 status => Err(Failure::temporary(format!("the mailer answered {status}"))),
@@ -208,7 +215,9 @@ async fn a_mail_that_hangs_blocks_no_write_and_times_out() {
         IdempotencyRuntime::in_memory(Caller::shared()),
         outbox.clone(),
         payments.consumer("billing", settings(1)).await,
-        mail_consumer(mail_file.pool(), mailer_url).await.unwrap(),
+        mail_consumer("mail", mail_file.pool(), mailer_url)
+            .await
+            .unwrap(),
     ));
     let pay = async || {
         let mut tx = payments.pool.begin().await.unwrap();
@@ -241,7 +250,9 @@ async fn a_redirect_of_the_mailer_does_not_count_as_a_sent_mail() {
         tokio::spawn(axum::serve(mailer, routes).into_future());
 
         let file = SqliteFile::new();
-        let mail = mail_consumer(file.pool(), mailer_url).await.unwrap();
+        let mail = mail_consumer("mail", file.pool(), mailer_url)
+            .await
+            .unwrap();
         let message = Message::from_event(&Paid::default()).unwrap();
         match mail.deliver(&message).await {
             Ok(()) => assert!(status.is_success(), "{status}"),
@@ -249,4 +260,23 @@ async fn a_redirect_of_the_mailer_does_not_count_as_a_sent_mail() {
             Err(failure) => panic!("{status}: {failure}"),
         }
     }
+}
+
+#[tokio::test]
+async fn two_consumers_of_one_event_each_send_their_mail_once() {
+    let mailer = Service::default();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, mailer.replica().app).into_future());
+
+    let messages = [(); 10].map(|()| Message::from_event(&Paid::default()).unwrap());
+    // The last inbox is empty, as if the first consumer had crashed before each commit.
+    for name in ["receipt", "welcome", "receipt"] {
+        let file = SqliteFile::new();
+        let mail = mail_consumer(name, file.pool(), url.clone()).await.unwrap();
+        for message in &messages {
+            mail.deliver(message).await.unwrap();
+        }
+    }
+    assert_eq!(mailer.effects.count(), 20);
 }
