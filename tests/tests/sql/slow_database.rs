@@ -134,9 +134,26 @@ async fn late_replies_fail_no_request() {
     assert!(fixture.logins() <= 20, "{}", fixture.logins());
 }
 
+/// One by one, these writes would need more connections than the store has.
+#[tokio::test]
+async fn late_replies_under_load_cost_few_requests_and_no_claim() {
+    let fixture = Fixture::new(1).await;
+    let late_replies = || fixture.proxy.delay_replies(REPLY_DELAY);
+    assert_keeps_claim(&fixture, 10, late_replies).await;
+}
+
 #[tokio::test]
 async fn the_last_open_connection_renews_a_claim_while_logins_hang() {
     let fixture = Fixture::new(1).await;
+    let hanging_logins = || {
+        fixture.proxy.set_new_connections(NewConnections::Silent);
+        fixture.proxy.delay_replies(Duration::from_millis(5));
+    };
+    assert_keeps_claim(&fixture, 40, hanging_logins).await;
+}
+
+/// A handler outlasts its lease, while the application's pool is full and other requests arrive.
+async fn assert_keeps_claim(fixture: &Fixture, per_second: u32, begin_fault: impl FnOnce()) {
     let other = stores::postgres(fixture.database.pool(1)).await;
     let service = Service::on([fixture.store.clone(), other]);
     let settings = Settings::default().lease(SECOND * 9).wait(Duration::ZERO);
@@ -146,12 +163,11 @@ async fn the_last_open_connection_renews_a_claim_while_logins_hang() {
     let first = replica.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
 
-    fixture.proxy.set_new_connections(NewConnections::Silent);
-    fixture.proxy.delay_replies(Duration::from_millis(5));
+    begin_fault();
     let mut others = Vec::new();
-    for number in 0..40 * TRAFFIC_SECONDS {
+    for number in 0..per_second * TRAFFIC_SECONDS {
         others.push(replica.spawn_with("/", &number.to_string(), "x"));
-        sleep(SECOND / 40).await;
+        sleep(SECOND / per_second).await;
     }
     let retry = service.replica_with(settings).send("/", "x").await;
     assert_eq!(retry.status, 409);

@@ -27,7 +27,7 @@ use super::{
     SqlStore,
     batch_statement::{BatchCommand, Condition},
     connection_guard::ConnectionGuard,
-    driver::SqlPool as _,
+    driver::{Dialect, SqlPool as _},
     errors::{SqlErrorKind, is_file_locked, store_error},
     executor::SqlDatabase,
     key_queue::Turn,
@@ -39,7 +39,9 @@ use crate::{clock, error::StoreError, store::Entry, telemetry::background::Backg
 const MAX_BATCH_SIZE: usize = 64;
 /// If no batch is sent for this time, the writes in the queue are sent alone. The connections for
 /// batches may be dead, or the server may accept no further connection.
-const STALL_TIMEOUT: Duration = Duration::from_millis(250);
+const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(250);
+/// A slow server gets up to this time. Single writes would overload it, and delay the renewals.
+const MAX_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A task that has got no connection pauses for this time. The other task may have one.
 const CONNECT_BACKOFF: Duration = Duration::from_secs(5);
 /// A batch whose callers have all left is awaited for this time. Meanwhile no later write for their
@@ -61,7 +63,8 @@ struct State {
     lingering: Vec<oneshot::Sender<()>>,
     /// How many batches have been taken from the queue.
     batches: u64,
-    /// True from a `STALL_TIMEOUT` until a task is ready for the next batch.
+    stall_timeout: Duration,
+    /// True from a `stall_timeout` until a task is ready for the next batch.
     is_stalled: bool,
 }
 
@@ -84,6 +87,7 @@ impl BatchQueue {
                 idle_tasks,
                 lingering: Vec::new(),
                 batches: 0,
+                stall_timeout: MIN_STALL_TIMEOUT,
                 is_stalled: false,
             }),
             task: BackgroundTask::new("group_commit"),
@@ -175,7 +179,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         let mut batches = self.enqueue(write, priority);
         let reply = loop {
-            if let Ok(reply) = timeout(STALL_TIMEOUT, &mut replied).await {
+            let stall_timeout = self.queues.batch.state.lock().stall_timeout;
+            if let Ok(reply) = timeout(stall_timeout, &mut replied).await {
                 break reply;
             }
             let mut state = self.queues.batch.state.lock();
@@ -243,7 +248,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Sends batches on one connection while writes arrive. The pool tests the connection before the
     /// first batch. After that, the last reply shows that it works.
     async fn send_batches(&self) -> Result<(), StoreError> {
+        let began = clock::now();
         let (mut connection, _permit) = self.pool.batch_writer().await?;
+        self.adapt_stall_timeout(began.elapsed());
         let acquired_at = clock::now();
         loop {
             let batch = self.queues.batch.state.lock().take_batch();
@@ -255,6 +262,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 Some(working) => connection = working,
                 None => return Ok(()),
             }
+            self.adapt_stall_timeout(sent_at.elapsed());
             let waited = sent_at.elapsed() * writes;
             let is_working = self.pool.after_batch(&mut connection, waited).await.is_ok();
             if !is_working {
@@ -272,6 +280,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
         connection.release();
         Ok(())
+    }
+
+    /// Allows for a batch, two tests of its connection, and a margin. SQLite has no round trips.
+    fn adapt_stall_timeout(&self, round_trip: Duration) {
+        if DB::DIALECT == Dialect::Postgres {
+            let timeout = (round_trip * 4).clamp(MIN_STALL_TIMEOUT, MAX_STALL_TIMEOUT);
+            self.queues.batch.state.lock().stall_timeout = timeout;
+        }
     }
 
     /// Sends a batch and replies to its callers. Returns the connection unless the batch has failed.
