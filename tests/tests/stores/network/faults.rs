@@ -212,10 +212,16 @@ pub(super) async fn a_pause_ends_while_logins_are_slow(fixture: Fixture) {
         sleep(sent_at).await;
         let key = format!("new-{number}");
         let outcome = fixture.replica.order(REQUIRED, &key).await.outcome();
-        let runs = fixture.runs_of(&key);
-        let is_rejected = matches!((&outcome, runs), (Fresh(409 | 503), 0));
-        if !is_rejected || sent_at >= PAUSE + RECOVERY {
-            assert_eq!((outcome, runs), (Fresh(200), 1), "sent after {sent_at:?}");
+        let may_fail = sent_at < PAUSE + RECOVERY;
+        match (outcome, fixture.runs_of(&key)) {
+            (Fresh(409 | 503), 0) if may_fail => {}
+            // The handler has committed, but the confirmation has waited too long for a login.
+            (Fresh(503), 1) if may_fail && fixture.variant == Variant::OwnTransaction => {
+                let retry = fixture.other.order(REQUIRED, &key).await;
+                retry.assert_replayed(200);
+                assert_eq!(fixture.effects_of(&key).await, 1);
+            }
+            result => assert_eq!(result, (Fresh(200), 1), "sent after {sent_at:?}"),
         }
     });
     join(pause, join_all(orders)).await;
