@@ -29,6 +29,10 @@ async fn mark_paid(mut tx: Tx<Sqlite>, payment: Payment) -> Result<(), StatusCod
     // between an update and a later check would stay unpaid.
     let select = sqlx::query("SELECT 1 FROM orders WHERE id = $1").bind(order);
     select.fetch_one(&mut *tx).await.map_err(failed)?;
+
+    // Check here that the payment has succeeded, and has the amount and currency of this order.
+    // The order must not change after its checkout has begun. Otherwise it can ship unpaid.
+
     // An order that is already paid updates no row, and gets its 200 too.
     let update = sqlx::query("UPDATE orders SET paid = 1 WHERE id = $1 AND paid = 0").bind(order);
     update.execute(&mut *tx).await.map_err(failed)?;
