@@ -237,3 +237,14 @@ async fn a_login_that_outlives_its_command_does_not_keep_the_pool_from_closing()
     timeout(SECOND / 10, store.get(&key(0))).await.unwrap_err();
     timeout(SECOND * 10, store.pool().close()).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_login_that_outlives_its_command_frees_its_place_when_a_server_answers() {
+    let Fixture { store, proxy, .. } = &Fixture::new(1).await;
+    drop(store.pool().acquire().await.unwrap().detach());
+    proxy.set_new_connections(NewConnections::Silent);
+    timeout(SECOND, store.get(&key(0))).await.unwrap_err();
+    proxy.set_new_connections(NewConnections::Accepted);
+    let connection = timeout(SECOND * 15, store.pool().acquire()).await;
+    connection.expect("the pool is free").unwrap();
+}

@@ -10,6 +10,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     postgres::{PostgresServer, proxied},
+    proxy::NewConnections,
     store::{Commands as _, claim, key},
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -72,10 +73,11 @@ async fn a_failover_or_an_outage_after_a_stall_frees_the_whole_pool() {
         give_up_claims(&store, 0..6).await;
         proxy.redirect(([127, 0, 0, 1], new.port()).into());
         if is_down {
-            proxy.stall();
+            // The stalled connections are already silent. The others must keep working, because
+            // `pool.acquire()` would wait for a dead connection even without a store.
+            proxy.set_new_connections(NewConnections::Silent);
             sleep(Duration::from_secs(3)).await;
-            proxy.strand();
-            proxy.pass();
+            proxy.set_new_connections(NewConnections::Accepted);
         }
         let whole_pool = try_join_all((0..35).map(|_| pool.acquire()));
         let whole_pool = timeout(Duration::from_secs(15), whole_pool).await;
