@@ -16,7 +16,10 @@ use idempotent_tests::{
     store::{Commands as _, claim, key},
 };
 use sqlx::{PgPool, Postgres};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::coop,
+    time::{sleep, timeout},
+};
 
 use super::stores;
 
@@ -190,6 +193,16 @@ async fn callers_with_dead_connections_share_one_extra_login() {
     join_all((0..10).map(async |n| fixture.store.get(&key(n)).await.unwrap())).await;
     // Ten replacements, the shared login, and one more while the replacements are slow.
     assert!(fixture.logins() <= 12, "{}", fixture.logins());
+}
+
+#[tokio::test]
+async fn a_task_that_must_yield_still_replaces_a_dead_connection() {
+    let Fixture { store, proxy, .. } = &Fixture::new(1).await;
+    proxy.strand();
+    while coop::has_budget_remaining() {
+        coop::consume_budget().await;
+    }
+    store.get(&key(0)).await.unwrap();
 }
 
 #[tokio::test]

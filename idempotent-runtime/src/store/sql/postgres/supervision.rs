@@ -10,6 +10,7 @@ use sqlx::{
 use tokio::{
     select,
     sync::{Mutex, OwnedSemaphorePermit},
+    task::coop::unconstrained,
     time::{sleep_until, timeout},
 };
 
@@ -62,7 +63,8 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
         // given the pool hooks that prepare them. `Box::pin`, because this future has 9 KB, and
         // each command would have to copy it.
         let mut acquired = Box::pin(acquire());
-        if let Some(connection) = acquired.as_mut().now_or_never() {
+        // `unconstrained`, because Tokio makes a busy task yield, which would look like a full pool.
+        if let Some(connection) = unconstrained(&mut acquired).now_or_never() {
             return connection;
         }
         let is_testing = pool.num_idle() < idle;
