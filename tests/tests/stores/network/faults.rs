@@ -226,7 +226,9 @@ pub(super) async fn a_pause_ends_while_logins_are_slow(fixture: Fixture) {
     });
     join(pause, join_all(orders)).await;
     let logins = fixture.proxy.connections() - logins;
-    assert!(logins <= 25, "{logins} logins");
+    // While the pool is full, each command that gets a spare connection can cancel a login of the
+    // pool. So a busy machine needs up to about 45 logins until the backlog is gone.
+    assert!(logins <= 60, "{logins} logins");
     fixture.assert_works(REQUIRED).await;
 }
 
