@@ -293,10 +293,13 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// Allows for a batch, two tests of its connection, and a margin. SQLite has no round trips.
+    ///
+    /// The deadline never moves back, because a server can answer a test at once and commit slowly.
     fn set_stall_deadline(&self, round_trip: Duration) {
         if DB::DIALECT == Dialect::Postgres {
             let timeout = (round_trip * 4).min(MAX_STALL_TIMEOUT);
-            self.queues.batch.state.lock().stall_deadline = clock::after(timeout);
+            let mut state = self.queues.batch.state.lock();
+            state.stall_deadline = state.stall_deadline.max(clock::after(timeout));
         }
     }
 
