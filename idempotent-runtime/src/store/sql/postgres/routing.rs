@@ -174,10 +174,8 @@ impl SqlPool<Postgres> for PostgresPool {
             idle_timeout_ms = idle_timeout.as_millis(),
             check_client = self.checks_clients.get().unwrap_or(&""),
         );
-        let begun = supervise(&self.application, &self.extra_login, || async {
-            // `Box::pin`, because this future is large.
-            let connection = Box::pin(self.application.acquire()).await?;
-            begin_or_close(connection, AssertSqlSafe(statement.as_str())).await
+        let begun = supervise(&self.application, &self.extra_login, |connection| {
+            begin_or_close(connection, AssertSqlSafe(statement.as_str()))
         });
         // The timeout of the pool does not cover the `BEGIN`, which needs some time of its own.
         let limit = self.application.options().get_acquire_timeout();

@@ -1,8 +1,12 @@
 //! Notices a dead connection or a server that is down, where `sqlx` would wait for a long time.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::ok};
 use sqlx::{
     Connection as _, PgConnection, PgPool, Postgres, pool::PoolConnection,
     postgres::PgConnectOptions,
@@ -42,19 +46,19 @@ pub(super) fn acquire_detached(
     let (pool, extra_login) = (pool.clone(), extra_login.clone());
     Detached::new(async move {
         let _permit = permit;
-        let acquired = supervise(&pool, &extra_login, || pool.acquire());
+        let acquired = supervise(&pool, &extra_login, ok);
         pool.close_event().do_until(acquired).await?
     })
 }
 
-/// Runs `acquire`, which takes a connection from `pool`. Replaces dead connections, and fails early
+/// Takes a connection from `pool`, and passes it to `first_use`. Replaces dead connections, and fails early
 /// if the server refuses logins. `sqlx` would wait until its `acquire_timeout` in both cases. The
 /// second case can go when the pool reports a refused connection at once:
 /// <https://github.com/transact-rs/sqlx/issues/3808>
 pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
     pool: &PgPool,
     extra_login: &ExtraLogin,
-    acquire: impl Fn() -> F,
+    first_use: impl Fn(PoolConnection<Postgres>) -> F,
 ) -> sqlx::Result<T> {
     loop {
         let idle = pool.num_idle();
@@ -62,7 +66,12 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
         // The pool opens new connections, not this function, because the application may have
         // given the pool hooks that prepare them. `Box::pin`, because this future has 9 KB, and
         // each command would have to copy it.
-        let mut acquired = Box::pin(acquire());
+        let (began, acquire_time) = (clock::now(), OnceLock::new());
+        let mut acquired = Box::pin(async {
+            let connection = pool.acquire().await?;
+            acquire_time.get_or_init(|| began.elapsed());
+            first_use(connection).await
+        });
         // `unconstrained`, because Tokio makes a busy task yield, which would look like a full pool.
         if let Some(connection) = unconstrained(&mut acquired).now_or_never() {
             return connection;
@@ -95,6 +104,12 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
         // probably gone to a server that has since been replaced.
         if login? == Accepted::InTime && !is_testing {
             return within(TIMEOUT, acquired).await;
+        }
+        // If the connection has passed its test, its first use gets as much time as that test took.
+        if let Some(&round_trip) = acquire_time.get()
+            && let Ok(connection) = timeout(round_trip, acquired).await
+        {
+            return connection;
         }
         // The server accepts new connections, but the one from the pool does not answer. So it
         // is dead. Dropping `acquired` closes it.
