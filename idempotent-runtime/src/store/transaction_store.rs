@@ -7,13 +7,13 @@ use std::{sync::Arc, time::Duration};
 
 use sqlx::Transaction;
 
+#[cfg(feature = "postgres")]
+use super::{Claim, claim_rules::RenewOutcome, sql::RecordStatement};
 use super::{
     EncryptingStore, Entry, EntryVersion, Put, Result, SqlDatabase, SqlStore, StorageKey, Store,
     Swap,
     sql::{Location, SqlPool as _, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, within},
 };
-#[cfg(feature = "postgres")]
-use super::{Token, claim_rules::RenewOutcome, sql::RecordStatement};
 use crate::settings::IsolationLevel;
 
 /// A [`SqlStore`] with the encryption of its runtime. `SqlStore` describes the commands.
@@ -121,9 +121,10 @@ impl TransactionStore<sqlx::Postgres> {
     pub(crate) async fn extend_claim(
         &self,
         key: &StorageKey,
-        token: Token,
+        claim: Claim,
     ) -> Result<RenewOutcome> {
-        self.sql.extend_claim(key, token).await
+        let entry = self.store.encrypt(key, Entry::Claim(claim));
+        self.sql.extend_claim(key, &entry, claim.lease).await
     }
 
     pub(crate) async fn read_in_batch(&self, key: &StorageKey) -> Result<Option<Entry>> {

@@ -135,7 +135,7 @@ impl OwnTransaction {
     }
 
     async fn extend_claim(&self, request: &Request) -> store::Result<RenewOutcome> {
-        let extend = || self.store.extend_claim(&request.key, request.token);
+        let extend = || self.store.extend_claim(&request.key, request.claim());
         self.breaker.call(CommandKind::Renewal, extend).await
     }
 }

@@ -7,7 +7,7 @@ use sqlx::{Postgres, SqlSafeStr as _, SqlStr};
 
 use super::{
     PostgresStore,
-    batch_statement::BatchCommand,
+    batch_statement::{BatchCommand, Condition},
     entry_statements::advisory_lock,
     errors::unless_conflict,
     executor::Queries as _,
@@ -77,9 +77,39 @@ impl PostgresStore {
         RecordStatement { sql, value }
     }
 
-    /// Starts the lease of the claim with this token again, even if it has expired. Never creates a
-    /// claim, and never waits for a locked row.
+    /// Starts the lease of this stored `claim` again, even if it has expired. Never creates a claim,
+    /// and never waits for a locked row.
+    ///
+    /// A batch handles the usual case. Single renewals would wait in the pool of the application, and
+    /// would take most of its connections from the handlers that wait there too.
     pub(in crate::store) async fn extend_claim(
+        &self,
+        key: &StorageKey,
+        claim: &Entry,
+        lease: Duration,
+    ) -> store::Result<RenewOutcome> {
+        let token = claim.token();
+        let turn = self.queues.keys.turn(key).await;
+        let condition = Condition::Stored(claim.version());
+        let row = self.write_in_batch(&turn, Priority::Running, condition, claim, lease);
+        match row.await? {
+            Some(EntryRow::Written(_)) => Ok(RenewOutcome::Renewed),
+            Some(EntryRow::Found(row)) => Ok(match self.read(key, *row)? {
+                stored if stored.token() != token => RenewOutcome::Lost,
+                Entry::Claim(_) => RenewOutcome::Locked,
+                // The request has committed its record.
+                _ => RenewOutcome::Renewed,
+            }),
+            None => {
+                // The read that confirms the record must not wait for the pool too.
+                drop(turn);
+                self.extend_claim_alone(key, token).await
+            }
+        }
+    }
+
+    /// Unlike a batch, this also finds a claim that has expired.
+    async fn extend_claim_alone(
         &self,
         key: &StorageKey,
         token: Token,
