@@ -4,7 +4,9 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
+        mpsc,
     },
+    thread,
     time::Duration,
 };
 
@@ -27,8 +29,8 @@ use idempotent_tests::{
     wait::eventually,
 };
 use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep, timeout},
+    task::{JoinSet, spawn_blocking},
+    time::{Instant, pause, sleep, timeout},
 };
 
 use super::client::proxied;
@@ -90,7 +92,7 @@ async fn a_lock_has_one_owner_until_it_is_released_or_dropped() {
     until_free(&server, millis(1000)).await;
     // In a thread outside of Tokio.
     let guard = acquire(&one, TTL).await;
-    let thread = std::thread::spawn(move || drop(guard));
+    let thread = thread::spawn(move || drop(guard));
     thread.join().unwrap();
     until_free(&server, millis(1000)).await;
 }
@@ -108,11 +110,18 @@ async fn a_waiting_owner_gets_the_lock_at_once_or_gives_up_in_time() {
 
     let waiting = tokio::spawn(async move { attempt(&two, TTL, millis(5000)).await });
     sleep(millis(600)).await;
-    let start = Instant::now();
+    // From now on, no backoff ends. A paused clock stands still while a blocking task runs.
+    pause();
+    let (_keep_clock_still, end) = mpsc::channel::<()>();
+    spawn_blocking(move || end.recv_timeout(TTL));
+    // The owner may be in the middle of an attempt, which gets this time to end.
+    spawn_blocking(|| thread::sleep(millis(500))).await.unwrap();
+
+    let released_at = Instant::now();
     drop(guard);
     let acquired = waiting.await.unwrap();
     assert!(acquired.unwrap().is_some());
-    assert!(start.elapsed() < millis(100), "{:?}", start.elapsed());
+    assert_eq!(Instant::now(), released_at, "the release woke nobody");
 }
 
 #[tokio::test]
