@@ -308,3 +308,29 @@ pub async fn steal_claims_on_insert(database: &PostgresDatabase, table: &str) {
     );
     run(&database.pool(1), trigger).await.expect("a trigger");
 }
+
+/// From now on, each commit takes this time if it has written to a table of this database. Call this
+/// first while no transaction is open, because the first call locks the tables.
+///
+/// # Panics
+///
+/// The server rejects the triggers.
+pub async fn delay_commits(pool: &PgPool, by: Duration) {
+    let seconds = by.as_secs_f64();
+    let triggers = format!(
+        "CREATE OR REPLACE FUNCTION delay_commit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            -- The trigger runs for each row, but a transaction must sleep only once.
+            IF current_setting('test.has_slept', true) IS DISTINCT FROM 'on' THEN
+                PERFORM set_config('test.has_slept', 'on', true), pg_sleep({seconds});
+            END IF;
+            RETURN NULL;
+        END $$;
+        DO $$ DECLARE name text; BEGIN
+            FOR name IN SELECT tablename FROM pg_tables WHERE schemaname = 'public' AND NOT hastriggers LOOP
+                EXECUTE format('CREATE CONSTRAINT TRIGGER delay_commit AFTER INSERT OR UPDATE OR DELETE
+                    ON %I INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION delay_commit()', name);
+            END LOOP;
+        END $$;"
+    );
+    run(pool, triggers).await.expect("triggers");
+}

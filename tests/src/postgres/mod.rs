@@ -6,7 +6,8 @@ mod server;
 
 pub use self::{
     database::{
-        PARTITIONS, PostgresDatabase, proxied, steal_claims_on_insert, with_acquire_timeout,
+        PARTITIONS, PostgresDatabase, delay_commits, proxied, steal_claims_on_insert,
+        with_acquire_timeout,
     },
     server::PostgresServer,
 };

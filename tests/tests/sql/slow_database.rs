@@ -1,21 +1,23 @@
 //! PostgreSQL is slow to reply, or to accept logins. The store must not make that worse.
+//!
+//! The binary `slow_postgres` has the tests with a steady load and a control.
 
 use std::time::Duration;
 
-use axum::{Extension, Router, extract::State, routing::post};
-use futures_util::future::{join, join_all};
+use axum::{Extension, Router, routing::post};
+use futures_util::future::join_all;
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, PostgresStore, Settings, Tx, idempotent,
     store::{Store as _, Token},
 };
 use idempotent_tests::{
-    http::{Runs, keyed, send, until},
-    postgres::{PostgresDatabase, proxied},
+    http::{keyed, send, until},
+    postgres::{PostgresDatabase, delay_commits, proxied},
     proxy::{NewConnections, Proxy},
     service::{Run, Service},
     store::{Commands as _, claim, key},
 };
-use sqlx::{PgPool, Postgres};
+use sqlx::{Postgres, postgres::PgSslMode};
 use tokio::{
     task::coop,
     time::{sleep, timeout},
@@ -25,22 +27,8 @@ use super::stores;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TRAFFIC_SECONDS: u32 = 15;
-const PAUSE: Duration = Duration::from_secs(7);
-/// A request must succeed if it arrives this long after a pause.
-const RECOVERY: Duration = Duration::from_secs(5);
 /// This is more than the 250 ms after which the store suspects a dead connection.
 const REPLY_DELAY: Duration = Duration::from_millis(300);
-
-#[idempotent(transaction)]
-async fn transaction(State(runs): State<Runs>, _tx: Tx<Postgres>) {
-    let _ = runs.add();
-}
-
-#[idempotent]
-async fn plain(State(runs): State<Runs>, Extension(pool): Extension<PgPool>) {
-    pool.begin().await.unwrap().commit().await.unwrap();
-    let _ = runs.add();
-}
 
 /// A store behind a proxy. All connections of the application's pool are open.
 struct Fixture {
@@ -68,73 +56,6 @@ impl Fixture {
     fn logins(&self) -> usize {
         self.proxy.connections() - self.first_logins
     }
-
-    /// Holds all replies and logins. After the pause, each reply is late by `delay`.
-    async fn pause(&self, delay: Duration) {
-        self.proxy.hold_replies();
-        sleep(PAUSE).await;
-        self.proxy.delay_replies(delay);
-    }
-
-    /// Sends requests at a steady rate. Returns when each of the failed ones was sent.
-    async fn traffic(&self, path: &str, per_second: u32) -> Vec<Duration> {
-        let runs = Runs::default();
-        let runtime = IdempotencyRuntime::builder(Caller::shared()).store(self.store.clone());
-        let app = Router::new()
-            .route("/transaction", post(transaction))
-            .route("/plain", post(plain))
-            .layer(Extension(runtime.build().unwrap()))
-            .layer(Extension(self.store.pool().clone()))
-            .with_state(runs.clone());
-        let requests = per_second * TRAFFIC_SECONDS;
-        let failures = (0..requests).map(async |number| {
-            let sent_at = SECOND * number / per_second;
-            sleep(sent_at).await;
-            let reply = send(&app, keyed(path, &number.to_string(), "")).await;
-            (reply.status != 200).then_some(sent_at)
-        });
-        let failures: Vec<_> = join_all(failures).await.into_iter().flatten().collect();
-        assert_eq!(runs.count(), requests as usize - failures.len());
-        failures
-    }
-}
-
-#[tokio::test]
-async fn a_pause_fails_no_transaction() {
-    let fixture = Fixture::new(10).await;
-    fixture.proxy.limit_logins(4);
-    let traffic = fixture.traffic("/transaction", 5);
-    let ((), failures) = join(fixture.pause(Duration::ZERO), traffic).await;
-    assert_eq!(failures, [Duration::ZERO; 0]);
-    assert!(fixture.logins() <= 10, "{}", fixture.logins());
-}
-
-async fn plain_requests_recover(per_second: u32, logins_per_second: u32, delay: Duration) {
-    let fixture = Fixture::new(10).await;
-    fixture.proxy.limit_logins(logins_per_second);
-    let traffic = fixture.traffic("/plain", per_second);
-    let ((), failures) = join(fixture.pause(delay), traffic).await;
-    assert!(failures.last() < Some(&(PAUSE + RECOVERY)), "{failures:?}");
-    assert!(fixture.logins() <= 30, "{}", fixture.logins());
-}
-
-#[tokio::test]
-async fn plain_requests_recover_from_a_pause() {
-    plain_requests_recover(5, 2, Duration::ZERO).await;
-}
-
-#[tokio::test]
-async fn plain_requests_recover_from_a_pause_although_replies_stay_late() {
-    plain_requests_recover(2, 4, REPLY_DELAY).await;
-}
-
-#[tokio::test]
-async fn late_replies_fail_no_request() {
-    let fixture = Fixture::new(10).await;
-    fixture.proxy.limit_logins(4);
-    fixture.proxy.delay_replies(REPLY_DELAY);
-    assert_eq!(fixture.traffic("/plain", 2).await, [Duration::ZERO; 0]);
-    assert!(fixture.logins() <= 20, "{}", fixture.logins());
 }
 
 /// One by one, these writes would need more connections than the store has.
@@ -203,6 +124,49 @@ async fn an_earlier_slow_batch_does_not_keep_writes_from_the_pool_of_the_applica
 
     let written = timeout(SECOND * 5 / 2, write()).await;
     written.expect("the write is sent before its client leaves");
+}
+
+/// Without TLS and a password, a login takes less time than a ping and a `BEGIN`.
+#[tokio::test]
+async fn a_transaction_keeps_a_connection_whose_replies_are_late() {
+    #[idempotent(transaction)]
+    async fn session(mut tx: Tx<Postgres>) -> String {
+        let query = sqlx::query_scalar("SELECT pg_backend_pid()::text");
+        query.fetch_one(&mut *tx).await.unwrap()
+    }
+    let Fixture { store, proxy, .. } = &Fixture::new(1).await;
+    let options = store.pool().connect_options().as_ref().clone();
+    (store.pool()).set_connect_options(options.ssl_mode(PgSslMode::Disable));
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
+    let app = Router::new()
+        .route("/", post(session))
+        .layer(Extension(runtime.build().unwrap()));
+    let first = send(&app, keyed("/", "first", "")).await;
+    until(|| store.pool().num_idle() == 1).await;
+
+    proxy.delay_replies(Duration::from_millis(600));
+    let second = send(&app, keyed("/", "second", "")).await;
+    second.assert_fresh(200);
+    assert_eq!(second.text(), first.text());
+}
+
+/// A slow commit lets the next writes wait longer for a batch, but not until their timeout.
+#[tokio::test]
+async fn writes_continue_if_the_connections_go_silent_after_a_slow_commit() {
+    let fixture = Fixture::new(1).await;
+    let admin = fixture.database.pool(1);
+    let service = Service::on([fixture.store.clone()]);
+    let replica = service.replica();
+    delay_commits(&admin, SECOND * 2).await;
+    let slow_write = fixture.store.renew(&key(0), claim(Token::unique())).await;
+    slow_write.unwrap();
+
+    fixture.proxy.strand();
+    delay_commits(&admin, Duration::ZERO).await;
+    let keys = ["a", "b", "c", "d"];
+    for reply in join_all(keys.map(|key| replica.spawn_with("/", key, "x"))).await {
+        reply.unwrap().assert_fresh(201);
+    }
 }
 
 /// With one login after the other, the last callers would time out.
