@@ -95,27 +95,11 @@ async fn serve(args: Args) -> Result<(), Box<dyn Error>> {
     let app = app::router(address, orders, runtime.clone(), metrics);
     let app = app.into_make_service_with_connect_info::<SocketAddr>();
     let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
-    let serving = async {
-        let server = runtime.serve(server, signal.clone(), SHUTDOWN_TIMEOUT);
-        let (result, ()) = tokio::join!(server, welcome(address, &args));
-        result?;
-        println!("Stopped: all orders are finished.");
-        Ok(())
-    };
-    let stopping = async {
-        signal.clone().await;
-        let second_signal = shutdown_signal()?;
-        println!(
-            "Stopping: running orders are finished first. Press Ctrl-C again to stop at once."
-        );
-        second_signal.await;
-        Err("stopped before all orders were finished".into())
-    };
-    tokio::select! {
-        biased;
-        result = stopping => result,
-        result = serving => result,
-    }
+    let server = runtime.serve(server, signal, SHUTDOWN_TIMEOUT);
+    let (result, ()) = tokio::join!(server, welcome(address, &args));
+    result?;
+    println!("Stopped: all orders are finished.");
+    Ok(())
 }
 
 /// Gives the runtime its store, and returns the routes of the orders. A database keeps the orders,

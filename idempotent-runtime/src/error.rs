@@ -36,7 +36,8 @@ pub struct Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// A setting is out of range, or a required setting is missing.
+    /// A setting is out of range, a required setting is missing, or
+    /// [`serve`](crate::IdempotencyRuntime::serve) was called on a runtime that has shut down.
     Configuration,
     /// A process-wide runtime is installed already.
     AlreadyInstalled,

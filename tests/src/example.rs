@@ -228,20 +228,6 @@ impl Orders {
         signal(&self.child, name);
     }
 
-    /// Returns when the program has printed that it is stopping.
-    ///
-    /// # Panics
-    ///
-    /// The program ends before.
-    pub fn until_stopping(&mut self) {
-        let mut line = String::new();
-        while !line.starts_with("Stopping:") {
-            line.clear();
-            let read = self.stdout.read_line(&mut line).expect("output in UTF-8");
-            assert!(read > 0, "the program has ended without this line");
-        }
-    }
-
     /// Waits until the program ends. Returns whether it succeeded, and what it has printed after
     /// its first line.
     ///

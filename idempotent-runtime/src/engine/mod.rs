@@ -87,6 +87,8 @@ pub(crate) struct Engine {
     pub(crate) breaker: Option<Arc<CircuitBreaker>>,
     flights: SingleFlight,
     pub(crate) settings: Settings,
+    /// Counts the requests whose claim is on its way to the store.
+    claims: TaskTracker,
     /// Counts the running handlers.
     runs: TaskTracker,
     run_limit: RunLimit,
@@ -227,6 +229,7 @@ impl Engine {
             breaker,
             flights: SingleFlight::default(),
             settings: settings.clone(),
+            claims: TaskTracker::new(),
             runs: TaskTracker::new(),
             run_limit: RunLimit::default(),
             uncounted_runs: TaskTracker::new(),
@@ -296,9 +299,31 @@ impl Engine {
         self.trackers().iter().map(|tasks| tasks.len()).sum()
     }
 
-    /// The writes come last, because a handler that ends can add a write to the retry queue.
-    fn trackers(&self) -> [&TaskTracker; 3] {
-        [&self.runs, &self.uncounted_runs, &self.retry_queue.tasks]
+    /// Names each kind of unfinished work, with its count. While a server `has_clients`, they can send
+    /// new claims for ever. So claims that begin no handler, and their releases, are then left out.
+    pub(crate) fn name_unfinished(&self, has_clients: bool) -> Vec<String> {
+        let [claims, runs, uncounted_runs, all_writes] = self.trackers().map(TaskTracker::len);
+        let writes = if has_clients {
+            self.retry_queue.after_runs.len()
+        } else {
+            claims + all_writes
+        };
+        let handlers = ("running handlers", runs + uncounted_runs);
+        [handlers, ("writes that the store has not accepted", writes)]
+            .into_iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(name, count)| format!("{name} ({count})"))
+            .collect()
+    }
+
+    /// A request passes them in this order, and joins the next one before it leaves the previous one.
+    fn trackers(&self) -> [&TaskTracker; 4] {
+        [
+            &self.claims,
+            &self.runs,
+            &self.uncounted_runs,
+            &self.retry_queue.tasks,
+        ]
     }
 }
 

@@ -63,6 +63,8 @@ pub(super) struct PendingWrite {
 /// Sends each pending write in a task of its own.
 pub(super) struct RetryQueue {
     pub(super) tasks: TaskTracker,
+    /// Counts those of the `tasks` whose request has run its handler.
+    pub(super) after_runs: TaskTracker,
     /// A record never waits behind writes of another kind, because its claim could expire meanwhile.
     small_record_permits: Semaphore,
     large_record_permits: Semaphore,
@@ -74,6 +76,7 @@ impl Default for RetryQueue {
     fn default() -> Self {
         Self {
             tasks: TaskTracker::new(),
+            after_runs: TaskTracker::new(),
             small_record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
             large_record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
             release_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
@@ -117,7 +120,9 @@ impl RetryQueue {
             }
         }
         let request = Arc::clone(&write.request);
+        let after_run = write.has_run.then(|| self.after_runs.token());
         let task = async move {
+            let _after_run = after_run;
             write.send_until_accepted().await;
             let queue = &request.engine.retry_queue;
             queue.bytes.fetch_sub(bytes, Ordering::Relaxed);

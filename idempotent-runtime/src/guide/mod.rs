@@ -33,6 +33,10 @@ pub mod existing_service {}
 pub mod before_production {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("shutdown.md")]
+pub mod shutdown {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("every_route.md")]
 pub mod every_route {}
 

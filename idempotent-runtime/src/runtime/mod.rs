@@ -17,6 +17,7 @@ use std::{
 
 use axum::http::{Extensions, HeaderName, response::Parts};
 use once_cell::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
 
 #[cfg(not(feature = "workflow"))]
 use self::no_workflow::Registry;
@@ -80,6 +81,8 @@ pub(crate) struct Runtime {
     pub(crate) engine: Arc<Engine>,
     pub(crate) workflows: Arc<Registry>,
     pub(crate) warnings: Warnings,
+    /// Cancelled when a call of `serve` has begun the shutdown.
+    shutdown: CancellationToken,
 }
 
 impl IdempotencyRuntime {
@@ -505,6 +508,7 @@ impl RuntimeBuilder {
                 engine,
                 workflows,
                 warnings: Warnings::default(),
+                shutdown: CancellationToken::new(),
                 settings: self.settings,
             }),
         }

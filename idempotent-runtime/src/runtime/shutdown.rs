@@ -1,16 +1,15 @@
 //! Ends a service without cutting off its work.
 
-use std::{future::poll_fn, io, pin::pin, task::Poll, time::Duration};
+use std::{future::poll_fn, io, pin::pin, process, task::Poll, time::Duration};
 
 use axum::BoxError;
 use futures_util::{
     FutureExt as _,
-    future::{maybe_done, poll_immediate},
+    future::{FusedFuture as _, maybe_done, poll_immediate},
 };
-use tokio::{
-    select,
-    time::{timeout, timeout_at},
-};
+use scopeguard::{ScopeGuard, guard};
+use tokio::{select, time::timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::IdempotencyRuntime;
 use crate::{
@@ -20,11 +19,23 @@ use crate::{
 
 /// Requests that were on their way at the signal may still begin for this time.
 const ADMISSION_PERIOD: Duration = Duration::from_secs(1);
+/// After this time, a shutdown logs what it still waits for.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// An earlier second signal is ignored, because a wrapper script can deliver one Ctrl-C twice.
+const MIN_SIGNAL_INTERVAL: Duration = Duration::from_millis(500);
+
+const ALREADY_SHUT_DOWN: &str = "this runtime has shut down, so it would reject each new key: call \
+    `serve` only once. For several ports, pass it one future that joins their servers. To serve \
+    again, build a new runtime, and add it to the router as an `Extension`";
+const DROPPED: &str = "`serve` was dropped before its end, so running handlers may be cut off, and \
+    their retries may run again: await it to its end, for example with `join!` instead of `select!`";
 
 /// Returns a future that ends at SIGTERM or Ctrl-C, for [`IdempotencyRuntime::serve`]. On Windows,
 /// the shutdown of the system or the container stands for SIGTERM.
 ///
-/// From this call on, these signals no longer kill the process. Nothing else in this library
+/// From this call on, the first of these signals no longer kills the process. **A further Ctrl-C
+/// exits the process** with the status 130, if it comes at least half a second later. That cuts off
+/// running work, as a crash does. A further SIGTERM changes nothing. Nothing else in this library
 /// touches a signal.
 ///
 /// # Errors
@@ -45,13 +56,24 @@ pub fn shutdown_signal() -> io::Result<impl Future<Output = ()> + Clone + Send +
         use tokio::signal::windows::{ctrl_c, ctrl_shutdown};
         (ctrl_shutdown()?, ctrl_c()?)
     };
-    let either = async move {
+    let first_signal = CancellationToken::new();
+    let signal = first_signal.clone().cancelled_owned().shared();
+    tokio::spawn(async move {
         select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-    };
-    Ok(either.shared())
+        let earliest_exit = clock::after(MIN_SIGNAL_INTERVAL);
+        first_signal.cancel();
+        while interrupt.recv().await.is_some() {
+            if clock::now() >= earliest_exit {
+                tracing::warn!("Ctrl-C ends the process now, so running work may be cut off");
+                #[expect(clippy::exit, reason = "the user has asked twice to stop")]
+                process::exit(130);
+            }
+        }
+    });
+    Ok(signal)
 }
 
 impl IdempotencyRuntime {
@@ -74,24 +96,34 @@ impl IdempotencyRuntime {
     ///
     /// This returns when the server has ended and the runtime is [drained](Self::drain), or after
     /// `limit`. A server that still has clients then, such as an event stream, causes only a warning.
-    /// [The guide](crate::guide::existing_service#shut-down-without-losing-work) says how to choose
-    /// the limit, and covers other servers and a second runtime.
+    /// After three seconds, a log line says what the shutdown still waits for.
+    ///
+    /// Call this once for a runtime, and await it to its end. Do not put it into a `select!`, which
+    /// drops it when another branch ends. [The guide](crate::guide::shutdown) says how to choose the
+    /// limit, and covers load balancers, jobs, a second port and a second runtime.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::StillRunning`] if work is unfinished after `limit`. [`ErrorKind::Server`] if the
-    /// server has failed. Unfinished work is then only logged.
+    /// - [`ErrorKind::StillRunning`] if work is unfinished after `limit`.
+    /// - [`ErrorKind::Server`] if the server has failed. Unfinished work is then only logged.
+    /// - [`ErrorKind::Configuration`] if another call has already shut this runtime down.
     pub async fn serve<E: Into<BoxError>>(
         &self,
         server: impl IntoFuture<Output = Result<(), E>>,
         signal: impl Future,
         limit: Duration,
     ) -> Result<(), Error> {
-        let engine = &self.inner.engine;
+        let (engine, shutdown) = (&self.inner.engine, &self.inner.shutdown);
+        if shutdown.is_cancelled() {
+            return Err(Error::new(ErrorKind::Configuration, ALREADY_SHUT_DOWN));
+        }
+        let warn_if_dropped = guard((), |()| tracing::warn!("{DROPPED}"));
         let mut server = pin!(maybe_done(server.into_future()));
         select! {
             () = &mut server => {}
             _ = signal => {}
+            // If a concurrent call shuts the runtime down, this server can serve no new key either.
+            () = shutdown.cancelled() => {}
         }
         tracing::info!(?limit, "shutting down");
         self.inner.workflows.stop_worker();
@@ -99,23 +131,25 @@ impl IdempotencyRuntime {
         // The server may be the `serve` of another runtime. It is polled before our time begins and
         // after it has ended, so that its error is not lost if both have the same limit.
         poll_immediate(&mut server).await;
-        run_until(clock::after(limit), async {
-            let _ = timeout(ADMISSION_PERIOD, &mut server).await;
-            engine.stop_admission();
-            server.as_mut().await;
-            // During a drain, a transaction or a workflow can still call `once`.
-            while engine.unfinished() > 0 {
-                let _ = engine.drain(Duration::MAX).await;
-            }
-        })
-        .await;
-        poll_immediate(&mut server).await;
-
-        // The limit may be shorter than the admission period.
+        shutdown.cancel();
+        let [admission_end, report_at, deadline] =
+            [ADMISSION_PERIOD, REPORT_DELAY, limit].map(|time| clock::after(time.min(limit)));
+        run_until(admission_end, &mut server).await;
         engine.stop_admission();
-        let drained = match engine.unfinished() {
-            0 => Ok(()),
-            unfinished => Err(still_running(unfinished, limit)),
+        run_until(report_at, self.drain_after(&mut server)).await;
+        let has_clients = !server.is_terminated();
+        let mut waits_for = engine.name_unfinished(has_clients);
+        waits_for.extend(has_clients.then(|| "the server's clients".to_owned()));
+        if !waits_for.is_empty() {
+            tracing::info!("the shutdown still waits for {}", waits_for.join(" and "));
+        }
+        run_until(deadline, self.drain_after(&mut server)).await;
+        poll_immediate(&mut server).await;
+        ScopeGuard::into_inner(warn_if_dropped);
+
+        let drained = match &engine.name_unfinished(!server.is_terminated())[..] {
+            [] => Ok(()),
+            unfinished => Err(still_running(&unfinished.join(" and "), limit)),
         };
         match server.take_output() {
             Some(Ok(())) => {}
@@ -151,7 +185,16 @@ impl IdempotencyRuntime {
     pub async fn drain(&self, timeout: Duration) -> Result<(), Error> {
         self.inner.workflows.stop_worker();
         let drained = self.inner.engine.drain(timeout).await;
-        drained.map_err(|unfinished| still_running(unfinished, timeout))
+        drained
+            .map_err(|count| still_running(&format!("{count} handlers, layers or writes"), timeout))
+    }
+
+    async fn drain_after(&self, server: impl Future) {
+        server.await;
+        // During a drain, a transaction or a workflow can still call `once`.
+        while self.inner.engine.unfinished() > 0 {
+            let _ = self.inner.engine.drain(Duration::MAX).await;
+        }
     }
 }
 
@@ -173,9 +216,7 @@ fn server_failed(error: BoxError) -> Error {
     }
 }
 
-fn still_running(unfinished: usize, limit: Duration) -> Error {
-    let message = format!(
-        "after {limit:?}, {unfinished} handlers, layers or writes to the store have not finished"
-    );
+fn still_running(work: &str, limit: Duration) -> Error {
+    let message = format!("after {limit:?}, this work is unfinished: {work}");
     Error::new(ErrorKind::StillRunning, message)
 }

@@ -10,6 +10,7 @@ mod hello;
 mod first_workflow;
 mod demos;
 mod existing_service;
+mod shutdown;
 mod production;
 mod orders;
 mod databases;

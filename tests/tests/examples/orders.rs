@@ -1,15 +1,18 @@
 //! The example `orders`: requests over HTTP, the command line, and signals.
 
-use std::{collections::HashSet, net::TcpListener, process::Command};
+use std::{collections::HashSet, fs, net::TcpListener, process::Command, time::Duration};
 
 use idempotent_tests::{
     example::{Orders, is_replay, run, workspace},
-    http::Outcome::{self, Fresh, Replayed},
+    http::{
+        Outcome::{self, Fresh, Replayed},
+        until,
+    },
 };
 use reqwest::StatusCode;
 use rustix::process::Signal;
 use serde_json::json;
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::sleep};
 
 /// A new user runs `hello` and `orders` first, so they must build quickly.
 #[test]
@@ -319,21 +322,39 @@ async fn ctrl_c_and_sigterm_wait_for_running_handlers() {
 }
 
 #[tokio::test]
-async fn a_second_ctrl_c_ends_the_program_at_once() {
-    let mut service = Orders::start();
-    let order = json!({ "item": "tea", "quantity": 1, "delay_ms": 60_000 });
-    let mut sent = JoinSet::new();
-    sent.spawn(service.post("/orders", "k").json(&order).send());
-    service.until_in_flight(1).await;
-    service.signal(Signal::INT);
-    service.until_stopping();
-    service.signal(Signal::INT);
-    let (success, printed) = service.ended();
-    assert!(!success, "{printed}");
-    // The process may exit before it has sent the 503.
-    if let Ok(response) = &sent.join_all().await[0] {
-        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+async fn a_later_ctrl_c_ends_the_program_at_once() {
+    for first_signal in [Signal::INT, Signal::TERM] {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let lines_with = |part| fs::read_to_string(&log).unwrap().matches(part).count();
+        let mut service = Orders::logging(&[], log.path());
+        let order = json!({ "item": "tea", "quantity": 1, "delay_ms": 30_000 });
+        let client = tokio::spawn(service.post("/orders", "k").json(&order).send());
+        service.until_in_flight(1).await;
+        service.signal(first_signal);
+        until(|| lines_with("shutting down") == 1).await;
+
+        sleep(Duration::from_millis(600)).await;
+        service.signal(Signal::INT);
+        let (success, printed) = service.ended();
+        assert!(!success, "{printed}");
+        assert_eq!(lines_with("may be cut off"), 1);
+        client.await.unwrap().unwrap_err();
     }
+}
+
+#[tokio::test]
+async fn a_doubled_ctrl_c_and_a_later_sigterm_cut_nothing_off() {
+    let mut service = Orders::start();
+    let order = json!({ "item": "tea", "quantity": 1, "delay_ms": 2000 });
+    let client = tokio::spawn(service.post("/orders", "k").json(&order).send());
+    service.until_in_flight(1).await;
+    for (signal, pause) in [(Signal::INT, 10), (Signal::INT, 700), (Signal::TERM, 0)] {
+        service.signal(signal);
+        sleep(Duration::from_millis(pause)).await;
+    }
+    assert_eq!(client.await.unwrap().unwrap().status(), StatusCode::CREATED);
+    let (success, printed) = service.ended();
+    assert!(success, "{printed}");
 }
 
 #[test]
