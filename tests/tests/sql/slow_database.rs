@@ -15,9 +15,11 @@ use idempotent_tests::{
     postgres::{PostgresDatabase, delay_commits, proxied},
     proxy::{NewConnections, Proxy},
     service::{Run, Service},
+    shutdown::shut_down,
     store::{Commands as _, claim, key},
+    wait::eventually,
 };
-use sqlx::{Postgres, postgres::PgSslMode};
+use sqlx::{Executor as _, Postgres, postgres::PgSslMode};
 use tokio::{
     task::coop,
     time::{sleep, timeout},
@@ -144,10 +146,36 @@ async fn a_transaction_keeps_a_connection_whose_replies_are_late() {
     let first = send(&app, keyed("/", "first", "")).await;
     until(|| store.pool().num_idle() == 1).await;
 
-    proxy.delay_replies(Duration::from_millis(600));
+    // A login takes 1.5 s, and a ping and a `BEGIN` take 2 s.
+    proxy.limit_logins(2);
+    proxy.delay_replies(SECOND);
     let second = send(&app, keyed("/", "second", "")).await;
     second.assert_fresh(200);
     assert_eq!(second.text(), first.text());
+}
+
+/// The release cannot see a claim that is not committed yet, so it must wait for that commit.
+#[tokio::test]
+async fn a_client_that_leaves_during_a_slow_commit_leaves_no_claim() {
+    let fixture = Fixture::new(1).await;
+    let admin = fixture.database.pool(1);
+    let replica = Service::on([fixture.store.clone()])
+        .with_long_lease()
+        .replica();
+    delay_commits(&admin, SECOND * 2).await;
+    let has_commit = async || {
+        let sleeping = "SELECT FROM pg_stat_activity \
+            WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        !admin.fetch_all(sleeping).await.unwrap().is_empty()
+    };
+    let client = replica.spawn("/", "x");
+    eventually("the claim is being committed", has_commit).await;
+    client.abort();
+
+    shut_down(&replica.runtime).await;
+    eventually("all commits have ended", async || !has_commit().await).await;
+    let claims = admin.fetch_all("SELECT FROM idempotency_records").await;
+    assert_eq!(claims.unwrap().len(), 0);
 }
 
 /// A slow commit lets the next writes wait longer for a batch, but not until their timeout.
@@ -158,9 +186,17 @@ async fn writes_continue_if_the_connections_go_silent_after_a_slow_commit() {
     let service = Service::on([fixture.store.clone()]);
     let replica = service.replica();
     delay_commits(&admin, SECOND * 2).await;
-    let slow_write = fixture.store.renew(&key(0), claim(Token::unique())).await;
-    slow_write.unwrap();
+    let write = |n| {
+        let store = fixture.store.clone();
+        tokio::spawn(async move { store.renew(&key(n), claim(Token::unique())).await })
+    };
+    write(0).await.unwrap().unwrap();
 
+    // Both connections for batches wait for a reply that never comes.
+    for n in [1, 2] {
+        write(n);
+        sleep(SECOND / 5).await;
+    }
     fixture.proxy.strand();
     delay_commits(&admin, Duration::ZERO).await;
     let keys = ["a", "b", "c", "d"];

@@ -20,7 +20,7 @@ use scopeguard::{ScopeGuard, guard};
 use tokio::{
     select,
     sync::oneshot,
-    time::{sleep, timeout_at},
+    time::{sleep, sleep_until, timeout_at},
 };
 
 use super::{
@@ -49,7 +49,7 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A task that has got no connection pauses for this time. The other task may have one.
 const CONNECT_BACKOFF: Duration = Duration::from_secs(5);
-/// A batch whose callers have all left is awaited for this time. Meanwhile no later write for their
+/// A batch whose callers have all left is awaited for at least this time. Meanwhile no later write for their
 /// keys can overtake it.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -314,11 +314,13 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             .map(|(turn, write)| (write.command, (turn, write.reply)))
             .unzip();
         // Each caller has its own timeout.
+        let slowest_commit = clock::after(MAX_STALL_TIMEOUT);
         let abandoned = async {
             for (_, reply) in &mut callers {
                 reply.closed().await;
             }
-            sleep(ABANDON_TIMEOUT).await;
+            // A release would not see a claim whose slow commit has not ended.
+            sleep_until(clock::after(ABANDON_TIMEOUT).max(slowest_commit)).await;
         };
         let rows = select! {
             biased;
