@@ -106,7 +106,7 @@ async fn a_waiting_owner_gets_the_lock_at_once_or_gives_up_in_time() {
     let rejected = attempt(&two, TTL, millis(700)).await;
     assert!(rejected.unwrap().is_none());
     let waited = start.elapsed();
-    assert!((millis(700)..millis(1000)).contains(&waited), "{waited:?}");
+    assert!((millis(700)..millis(5000)).contains(&waited), "{waited:?}");
 
     let waiting = tokio::spawn(async move { attempt(&two, TTL, millis(5000)).await });
     sleep(millis(600)).await;

@@ -6,7 +6,7 @@ use futures_util::future::join;
 use idempotent_tests::http::Outcome::{Fresh, Replayed};
 
 use super::{
-    run::{Attempt, Results, Variant, run},
+    run::{Results, Variant, run},
     schedule::{Fault, Period, Route, Schedule},
 };
 
@@ -16,8 +16,8 @@ const MAX_MACHINE_LAG: Duration = Duration::from_millis(200);
 const SETTLING_TIME: Duration = Duration::from_secs(10);
 /// The guide promises a share of the 2xx for pools of at least this size.
 const MIN_POOL_SIZE: u32 = 10;
-/// With `own_transaction`, the guide's limits hold while at most this many requests wait for the pool.
-const MAX_OWN_TRANSACTION_BACKLOG: u64 = 250;
+/// With more requests a second, the renewals of `own_transaction` can fill the batches.
+const MAX_OWN_TRANSACTION_RATE: u32 = 15;
 /// A service has recovered when each further request succeeds within this time.
 const NORMAL_LATENCY: Duration = Duration::from_secs(1);
 /// How much later than the control the service may recover.
@@ -60,7 +60,7 @@ impl Comparison {
             let latest_recovery = self.recovery(control) + MAX_RECOVERY_DELAY;
             promises.push(("no second run", ours.second_runs == 0));
             promises.push(("recovery", self.recovery(ours) <= latest_recovery));
-            if !self.is_own_transaction_overloaded() {
+            if !self.is_own_transaction_overloaded(period.fault) {
                 let min_served = self.served(control) * self.min_percentage(period.fault) / 100;
                 promises.push(("share of the 2xx", self.served(ours) >= min_served));
                 promises.push(("logins", ours.logins <= self.max_logins(period)));
@@ -70,11 +70,10 @@ impl Comparison {
         broken.map(|(promise, _)| promise).collect()
     }
 
-    fn is_own_transaction_overloaded(&self) -> bool {
-        let longest_wait = self.control.attempts.iter().map(Attempt::latency).max();
-        let backlog = longest_wait.unwrap() * self.schedule.requests_per_second;
+    fn is_own_transaction_overloaded(&self, fault: Fault) -> bool {
         self.schedule.route == Route::OwnTransaction
-            && backlog.as_secs() > MAX_OWN_TRANSACTION_BACKLOG
+            && matches!(fault, Fault::LateReplies(_) | Fault::SlowCommits(_))
+            && self.schedule.requests_per_second > MAX_OWN_TRANSACTION_RATE
     }
 
     /// How many requests got a 2xx during the first fault. A replay is the work of the second replica.

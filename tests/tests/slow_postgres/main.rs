@@ -15,7 +15,7 @@ mod run;
 mod service;
 mod schedule;
 
-use std::{env, ops::RangeInclusive, thread, time::Duration};
+use std::{env, ops::RangeInclusive, panic::catch_unwind, thread, time::Duration};
 
 use idempotent_tests::http::Outcome::Fresh;
 use parking_lot::Mutex;
@@ -41,10 +41,10 @@ fn random_schedules() {
         let repeated = Mutex::new(Vec::new());
         let judge_seeds = || {
             while let Some(seed) = next_seed() {
-                match passes(seed) {
-                    Some(true) => {}
-                    Some(false) => failed.lock().push(seed),
-                    None => repeated.lock().push(seed),
+                match catch_unwind(|| passes(seed)) {
+                    Ok(Some(true)) => {}
+                    Ok(Some(false)) | Err(_) => failed.lock().push(seed),
+                    Ok(None) => repeated.lock().push(seed),
                 }
             }
         };
@@ -163,8 +163,8 @@ async fn plain_requests_recover_from_a_pause_although_replies_stay_late() {
 /// loses its claim gets a replay from the second replica.
 #[tokio::test]
 async fn own_transactions_that_wait_for_the_pool_keep_their_claims() {
-    let faults = [late_replies(300).between(1, 21)];
-    let results = compare(Schedule::fixed(Route::OwnTransaction, 10, &faults)).await;
+    let faults = [late_replies(300).between(1, 19)];
+    let results = compare(Schedule::fixed(Route::OwnTransaction, 15, &faults)).await;
     let attempts = results.attempts.iter();
     assert_eq!(attempts.filter(|it| it.outcome != Fresh(200)).count(), 0);
 }

@@ -17,7 +17,6 @@ use super::{
 };
 use crate::{
     key::StorageKey,
-    record::Token,
     store::{self, Entry, claim_rules::RenewOutcome},
 };
 
@@ -93,27 +92,19 @@ impl PostgresStore {
         let condition = Condition::Stored(claim.version());
         let row = self.write_in_batch(&turn, Priority::Running, condition, claim, lease);
         match row.await? {
-            Some(EntryRow::Written(_)) => Ok(RenewOutcome::Renewed),
-            Some(EntryRow::Found(row)) => Ok(match self.read(key, *row)? {
-                stored if stored.token() != token => RenewOutcome::Lost,
-                Entry::Claim(_) => RenewOutcome::Locked,
-                // The request has committed its record.
-                _ => RenewOutcome::Renewed,
-            }),
-            None => {
-                // The read that confirms the record must not wait for the pool too.
-                drop(turn);
-                self.extend_claim_alone(key, token).await
+            Some(EntryRow::Written(_)) => return Ok(RenewOutcome::Renewed),
+            Some(EntryRow::Found(row)) => {
+                return Ok(match self.read(key, *row)? {
+                    stored if stored.token() != token => RenewOutcome::Lost,
+                    Entry::Claim(_) => RenewOutcome::Locked,
+                    // The request has committed its record.
+                    _ => RenewOutcome::Renewed,
+                });
             }
+            // The read that confirms the record must not wait for the pool too.
+            None => drop(turn),
         }
-    }
-
-    /// Unlike a batch, this also finds a claim that has expired.
-    async fn extend_claim_alone(
-        &self,
-        key: &StorageKey,
-        token: Token,
-    ) -> store::Result<RenewOutcome> {
+        // Unlike a batch, this statement also finds a claim that has expired.
         let (mut connection, _permit) = self.writer().await?;
         let statement = self.table.statement(EXTEND_CLAIM);
         let [namespace, key] = self.primary_key(key);

@@ -106,8 +106,9 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
             return within(TIMEOUT, acquired).await;
         }
         // If the connection has passed its test, its first use gets as much time as that test took.
+        // A pause of the server can have made that test much longer than a round trip.
         if let Some(&round_trip) = acquire_time.get()
-            && let Ok(connection) = timeout(round_trip, acquired).await
+            && let Ok(connection) = timeout(round_trip.min(CONNECT_TIMEOUT), acquired).await
         {
             return connection;
         }
