@@ -120,10 +120,11 @@ impl IdempotencyRuntime {
         let warn_if_dropped = guard((), |()| tracing::warn!("{DROPPED}"));
         let mut server = pin!(maybe_done(server.into_future()));
         select! {
+            biased;
             () = &mut server => {}
             _ = signal => {}
-            // If a concurrent call shuts the runtime down, this server can serve no new key either.
-            () = shutdown.cancelled() => {}
+            // A concurrent call has shut the runtime down, so this server can serve no new key.
+            () = shutdown.cancelled() => tracing::error!("{ALREADY_SHUT_DOWN}"),
         }
         tracing::info!(?limit, "shutting down");
         self.inner.workflows.stop_worker();

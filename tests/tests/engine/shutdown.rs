@@ -264,11 +264,13 @@ async fn a_runtime_that_has_shut_down_cannot_serve_again() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_fails_also_ends_a_concurrent_serve() {
     let runtime = Service::default().replica().runtime;
+    let (log, _guard) = Log::begin();
     let working = runtime.serve(server_with_stream(), pending::<()>(), LIMIT);
     let no_port = async { Err::<(), _>(io::Error::other("the port is in use")) };
     let failing = runtime.serve(no_port, pending::<()>(), LIMIT);
     let (_, failed) = timeout(LIMIT * 2, join(working, failing)).await.unwrap();
     assert_eq!(failed.unwrap_err().kind(), ErrorKind::Server);
+    assert_eq!(log.with("call `serve` only once").len(), 1);
 }
 
 /// A server can end a moment before it drops the request of its last client.
