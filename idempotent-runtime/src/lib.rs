@@ -5,51 +5,146 @@
 //! request again, with the same `Idempotency-Key` header. If the handler has the attribute
 //! [`#[idempotent]`](macro@idempotent), the client gets the stored response of the first request.
 //!
-//! ```standalone_crate
-//! use axum::{Extension, Router, http::StatusCode, routing::post};
-//! use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
-//! # use axum::{body::Body, http::Request};
-//! # use tower::ServiceExt;
+//! # Set-up
 //!
-//! #[derive(Clone)]
-//! struct User {
-//!     id: u64,
-//! } // from your authentication middleware
+//! The [`IdempotencyRuntime`] holds the store and the settings for all handlers. Install it, and run
+//! your server in [`serve`](IdempotencyRuntime::serve), or each deployment can repeat a write:
 //!
-//! #[idempotent(subject = user.id)] // Each user has separate keys.
-//! async fn create_order(Extension(user): Extension<User>, item: String) -> (StatusCode, String) {
-//!     (StatusCode::CREATED, item) // .. and the write that must not happen twice
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use axum::{BoxError, Router, routing::post};
+//! use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, idempotent, shutdown_signal};
+//! use tokio::net::TcpListener;
+//!
+//! #[idempotent]
+//! async fn create_order(item: String) -> String {
+//!     format!("ordered {item}") // .. and the write that must not happen twice
 //! }
 //!
-//! # #[tokio::main]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! IdempotencyRuntime::in_memory(Caller::subject()).install()?;
-//! let app: Router = Router::new().route("/orders", post(create_order));
-//! #   let attempt = || {
-//! #       Request::post("/orders")
-//! #           .extension(User { id: 1 })
-//! #           .header("Idempotency-Key", r#""order-1""#)
-//! #           .body(Body::from("tea"))
-//! #   };
-//! #   let first = app.clone().oneshot(attempt()?).await?;
-//! #   let again = app.clone().oneshot(attempt()?).await?;
-//! #   assert_eq!(first.status(), StatusCode::CREATED);
-//! #   assert!(!first.headers().contains_key("x-idempotent-replay"));
-//! #   assert_eq!(again.status(), StatusCode::CREATED);
-//! #   assert_eq!(again.headers()["x-idempotent-replay"], "true");
-//! #   Ok(())
-//! # }
+//! #[tokio::main]
+//! async fn main() -> Result<(), BoxError> {
+//!     // Errors are logged, and say what to do.
+//!     tracing_subscriber::fmt::init();
+//!
+//!     // This store keeps the responses in memory, so a restart loses them.
+//!     let store = MemoryStore::new();
+//!     // Two clients may send the same key, so tell them apart by their `Authorization` token.
+//!     let caller = Caller::authorization();
+//!     let runtime = IdempotencyRuntime::builder(caller).store(store).build()?;
+//!     runtime.install()?;
+//!
+//!     let app = Router::new().route("/orders", post(create_order));
+//!     let listener = TcpListener::bind("127.0.0.1:3000").await?;
+//!
+//!     // After SIGTERM or Ctrl-C, handlers get 25 seconds to finish and to store their responses.
+//!     let signal = shutdown_signal()?;
+//!     let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+//!     let limit = Duration::from_secs(25);
+//!     runtime.serve(server, signal, limit).await?;
+//!     Ok(())
+//! }
 //! ```
 //!
-//! The in-memory store loses its records at a restart, and replicas do not share it. For
-//! production, [choose a store](guide::stores). Errors are logged with `tracing`, so install a
-//! subscriber.
+//! Send this request twice. The second response has the header `X-Idempotent-Replay: true`:
 //!
-//! One page of the [guide] is enough to [protect a first route](guide::existing_service). The next
-//! one [protects every route](guide::every_route), with generic handlers and defaults. The
-//! [glossary](guide::glossary) explains terms such as claim, lease and record.
+//! ```sh
+//! curl -i http://127.0.0.1:3000/orders -d tea \
+//!     -H 'Authorization: Bearer demo' -H 'Idempotency-Key: "order-1"'
+//! ```
 //!
-//! The crate `idempotent` on crates.io is another, unrelated project.
+//! Each [`Caller`] has separate keys. Here, a retry with a refreshed token would run again. So if your
+//! tokens expire, name the user with `#[idempotent(subject = user.id)]`. A request with a key and no
+//! caller gets a 500, unless its route is [for guests](guide::settings#guests).
+//!
+//! # What a client gets
+//!
+//! | situation | result |
+//! |---|---|
+//! | a retry after a 2xx | gets a replay for 24 hours: the same status, body and headers such as `Location`, but no `Set-Cookie`. Above 1 MiB, it gets a final 409, which says that the request has taken effect |
+//! | a retry after any other response, or after an `Err(String)`, which Axum sends as a 200 | runs the handler again, so do not return an error after a write |
+//! | a duplicate while the first request runs | waits for the first response, or gets a 409 after five seconds |
+//! | the same key with a different payload, compared byte for byte | gets a 422 |
+//! | the client disconnects | a handler that is running continues to its end |
+//! | no key | the handler runs. With the option `required`, the request gets a 400 |
+//!
+//! The [options of the attribute](macro@idempotent#options) and the [`Settings`] change these defaults.
+//! Each [error](guide::errors) tells the client whether to retry.
+//!
+//! # Limits
+//!
+//! - **A crash or a hung process can repeat a write,** unless the write
+//!   [commits together with the response](#write-exactly-once). After a crash, retries get a 409 for up
+//!   to 30 seconds, so clients must keep trying.
+//! - **While Redis is down, the attribute fails open:** the handler runs, and a retry can run it again.
+//!   With `on_store_failure = "closed"`, requests get a 503 instead. On PostgreSQL and SQLite, that is
+//!   the default.
+//!
+//! The guide lists [what else can happen twice](guide::guarantees#what-can-still-happen-twice).
+//!
+//! # The compiler rejects what cannot be replayed
+//!
+//! ```compile_fail
+//! use axum::response::Redirect;
+//! use idempotent_runtime::idempotent;
+//!
+//! #[idempotent]
+//! async fn subscribe() -> Redirect {
+//!     Redirect::to("/thanks")
+//! }
+//! ```
+//!
+//! ```text
+//! error[E0277]: `#[idempotent]` can't store and replay a response of the type `Redirect`
+//! 5 | async fn subscribe() -> Redirect {
+//!   |                         ^^^^^^^^ a retry could not get this response
+//!   = note: a redirect needs a verdict, e.g. `(Verdict::Store, Redirect::to(..))`, and a stream, raw body or file download may never end
+//! ```
+//!
+//! A redirect is not a 2xx, so a retry would run the handler again. [`Verdict::Store`] says that this
+//! response is a success. The compiler cannot look into a `Response`, so there you must remember the
+//! verdict yourself.
+//!
+//! # Choose a store
+//!
+//! A retry can reach another replica, or arrive after a restart. So a real service replaces the
+//! `MemoryStore` with [another store](guide::stores), such as `RedisStore::connect(url, "orders-api")`.
+//!
+//! | you have | store |
+//! |---|---|
+//! | one machine | `SqliteStore` |
+//! | replicas that share a PostgreSQL | `PostgresStore` |
+//! | replicas and many requests | `RedisStore`, on a Redis that [loses nothing](guide::stores#redis) |
+//! | your own cache and lock | [`LockedStore`](store::LockedStore) |
+//!
+//! # Write exactly once
+//!
+//! With the option [`transaction`](guide::transactions), the key, your writes and the response commit
+//! together. The store must be in the same database as your tables.
+//!
+#![cfg_attr(feature = "postgres", doc = "```")]
+#![cfg_attr(not(feature = "postgres"), doc = "```ignore")]
+//! use axum::http::StatusCode;
+//! use idempotent_runtime::{Tx, idempotent, sqlx};
+//!
+//! #[idempotent(transaction, required)]
+//! async fn create_order(mut tx: Tx<sqlx::Postgres>, item: String) -> StatusCode {
+//!     let insert = sqlx::query("INSERT INTO orders (item) VALUES ($1)").bind(item);
+//!     match insert.execute(&mut *tx).await {
+//!         Ok(_) => StatusCode::CREATED,                // a 2xx commits
+//!         Err(_) => StatusCode::INTERNAL_SERVER_ERROR, // any other status rolls back
+//!     }
+//! }
+//! ```
+//!
+//! This sample needs the feature `postgres`, and uses sqlx 0.9. With any other PostgreSQL driver, add
+//! one statement to [your own transaction](guide::own_transaction).
+//!
+//! # Next steps
+//!
+//! The [guide] begins with [adding the attribute to an existing service](guide::existing_service), and
+//! has a checklist for [production](guide::before_production). The [glossary](guide::glossary)
+//! explains the terms. The crate `idempotent` on crates.io is another, unrelated project.
 //!
 //! # Features
 //!

@@ -41,7 +41,7 @@ pub mod shutdown {}
 pub mod every_route {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis", feature = "workflow")), doc = include_str!("stores.md"))]
+#[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("stores.md"))]
 pub mod stores {}
 
 #[doc = include_str!("rustdoc_links.txt")]
@@ -77,12 +77,32 @@ pub mod workflows {}
 pub mod workflow_reference {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("workflow_guarantees.md")]
+pub mod workflow_guarantees {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("workflow_errors.md")]
+pub mod workflow_errors {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("workflow_testing.md")]
+pub mod workflow_testing {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("workflow_recipes.md")]
+pub mod workflow_recipes {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(not(doctest), doc = include_str!("payments.md"))]
 pub mod payments {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(any(not(doctest), all(feature = "messages", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("message_recipes.md")]
+pub mod message_recipes {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(not(doctest), doc = include_str!("recipes.md"))]
@@ -178,6 +198,10 @@ pub mod upgrades {}
 #[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("glossary.md")]
 pub mod glossary {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("alternatives.md")]
+pub mod alternatives {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("how_it_works.md")]

@@ -252,7 +252,8 @@ impl Caller {
             .map(|source| self.explain(source, parts));
         let reasons = reasons.collect::<Vec<_>>().join("; ");
         Ok(Identity::Unknown(format!(
-            "{reasons}; or add `subject = ..` to the attribute of the handler"
+            "{reasons}; or add `subject = ..` to the attribute of the handler, or `shared_scope` if \
+             its route is for guests without a login"
         )))
     }
 

@@ -312,7 +312,7 @@ impl RuntimeBuilder {
     /// Adds a store for `#[idempotent(transaction)]` handlers, if their database is not the main
     /// [`store`](Self::store). A handler writes its data and its record in one transaction of this
     /// store. Call this once for each kind of database. Workflows do not use this store, and need
-    /// [a second runtime](crate::guide::stores#a-store-for-workflows) instead.
+    /// [a second runtime](crate::guide::workflow_guarantees#a-store-for-workflows) instead.
     ///
     /// A handler finds only the records in its own store. If a new version of your service adds the
     /// option `transaction` to a handler or removes it, retries of earlier requests run the handler

@@ -60,10 +60,24 @@ impl Process {
     ///
     /// The process ends or does not listen within a minute.
     pub async fn start(test: &str, arguments: &impl Serialize) -> Self {
+        Self::start_with(test, arguments, &[]).await
+    }
+
+    /// Like [`start`](Self::start), with these environment variables.
+    ///
+    /// # Panics
+    ///
+    /// As [`start`](Self::start).
+    pub async fn start_with(
+        test: &str,
+        arguments: &impl Serialize,
+        variables: &[(&str, &str)],
+    ) -> Self {
         let arguments = serde_json::to_string(arguments).expect("arguments in JSON");
         let mut child = Command::new(env::current_exe().expect("the path of this binary"))
             .args(["--ignored", "--exact", test])
             .env(ARGUMENTS, arguments)
+            .envs(variables.iter().copied())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()

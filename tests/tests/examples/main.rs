@@ -6,6 +6,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod first_service;
 mod hello;
 mod first_workflow;
 mod demos;
@@ -15,3 +16,4 @@ mod production;
 mod orders;
 mod databases;
 mod storm;
+mod sample;

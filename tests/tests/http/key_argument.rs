@@ -307,6 +307,10 @@ async fn the_sender_must_be_known() {
         assert_eq!(rejected.problem(), "urn:idempotency:caller-unidentified");
     }
     assert_eq!(log.with("add `subject = ..` to the attribute").len(), 3);
+    assert_eq!(
+        log.with("`shared_scope` if its route is for guests").len(),
+        3
+    );
 
     let by_header = Caller::from_fn(|parts| {
         Ok(parts

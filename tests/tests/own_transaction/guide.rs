@@ -1,25 +1,21 @@
 //! The handler of the guide, which uses sqlx 0.8.
 
-use axum::{
-    BoxError, Extension, Json, Router,
-    body::Body,
-    extract::{Request, State},
-    http::StatusCode,
-    routing::post,
-};
-use idempotent_runtime::{IdempotencyContext, PreparedRecord, idempotent, testing::assert_atomic};
+use axum::{Router, routing::post};
 use idempotent_tests::{
     http::{keyed, send},
     postgres::{PostgresDatabase, steal_claims_on_insert},
 };
-use sqlx08::{self as sqlx, PgPool};
+use sqlx08 as sqlx;
 
 use crate::shop::Shop;
 
-#[derive(Clone)]
-struct User {
-    id: i64,
-}
+// The guide shows the imports from here on.
+use axum::{body::Body, extract::Request};
+use idempotent_runtime::testing::assert_atomic;
+
+use axum::{BoxError, Extension, Json, extract::State, http::StatusCode};
+use idempotent_runtime::{IdempotencyContext, PreparedRecord, idempotent};
+use sqlx::PgPool;
 
 #[idempotent(own_transaction, subject = user.id)]
 async fn create_order(
@@ -68,6 +64,11 @@ async fn app_on_new_database() -> (Router, PostgresDatabase) {
         .layer(Extension(shop.runtime().await))
         .with_state(PgPool::connect_lazy(shop.database.url()).unwrap());
     (app, shop.database)
+}
+
+#[derive(Clone)]
+struct User {
+    id: i64,
 }
 
 #[tokio::test]

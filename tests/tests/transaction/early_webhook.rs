@@ -1,29 +1,55 @@
 //! The guide's handler for a webhook that can arrive before its order is committed.
 
-use axum::{Extension, Json, Router, extract::FromRequest, http::StatusCode, routing::post};
+use std::collections::HashMap;
+
+use axum::{
+    Extension, Json, Router,
+    extract::{FromRequest, Request, rejection::JsonRejection},
+    http::StatusCode,
+    routing::post,
+};
 use idempotent_runtime::{Caller, IdempotencyRuntime, SqliteStore, Tx, idempotent};
 use idempotent_tests::http::{Reply, keyed, send};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde_json::{Value, json};
 use sqlx::{Executor as _, Sqlite, SqlitePool};
 
-/// Stands for the extractor that verifies the signature.
-#[derive(Deserialize, Serialize, FromRequest)]
-#[from_request(via(Json))]
-struct Payment {
-    event_id: String,
-    event_type: String,
-    order: Option<i64>,
-    amount_received: i64,
-    currency: String,
+/// Stands for the extractor of the example `webhooks`, whose tests check the signature.
+impl<S: Send + Sync> FromRequest<S> for Event {
+    type Rejection = JsonRejection;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, JsonRejection> {
+        Ok(Json::from_request(request, state).await?.0)
+    }
 }
 
-#[idempotent(transaction, key = payment.event_id, subject = "webhook:stripe")]
-async fn mark_paid(mut tx: Tx<Sqlite>, payment: Payment) -> Result<(), StatusCode> {
-    if payment.event_type != "payment_intent.succeeded" {
+#[derive(Deserialize)]
+struct Event {
+    id: String,
+    r#type: String,
+    /// Each type has another kind of object, so only the handler parses it.
+    #[serde(default)]
+    data: Value,
+}
+
+#[derive(Deserialize)]
+struct PaymentIntent {
+    amount_received: i64,
+    currency: String,
+    metadata: HashMap<String, String>,
+}
+
+#[idempotent(transaction, key = event.id, subject = "webhook:stripe")]
+async fn mark_paid(mut tx: Tx<Sqlite>, event: Event) -> Result<(), StatusCode> {
+    if event.r#type != "payment_intent.succeeded" {
         return Ok(());
     }
-    let Some(order) = payment.order else {
-        tracing::info!(payment.event_id, "ignored a payment without an order id");
+    let payment = PaymentIntent::deserialize(&event.data["object"]).map_err(|error| {
+        tracing::error!(event.id, %error, "unreadable payment: check the API version");
+        StatusCode::SERVICE_UNAVAILABLE
+    })?;
+    let Some(order) = payment.metadata.get("shop_order") else {
+        tracing::info!(event.id, "ignored a payment without an order id");
         return Ok(());
     };
     let failed = |error: sqlx::Error| {
@@ -63,7 +89,7 @@ impl Shop {
             .await
             .unwrap();
         let pool = store.pool().clone();
-        pool.execute("CREATE TABLE orders (id, amount, currency, paid)")
+        pool.execute("CREATE TABLE orders (id INTEGER, amount, currency, paid)")
             .await
             .unwrap();
         let runtime = IdempotencyRuntime::builder(Caller::subject()).store(store);
@@ -77,9 +103,8 @@ impl Shop {
         insert.execute(&self.pool).await.unwrap();
     }
 
-    async fn deliver(&self, payment: &Payment) -> Reply {
-        let body = serde_json::to_string(payment).unwrap();
-        send(&self.app, keyed("/", "unused", body)).await
+    async fn deliver(&self, event: &Value) -> Reply {
+        send(&self.app, keyed("/", "unused", event.to_string())).await
     }
 
     async fn paid_orders(&self) -> usize {
@@ -88,14 +113,37 @@ impl Shop {
     }
 }
 
-fn full_payment(event_id: &str, order: Option<i64>) -> Payment {
-    Payment {
-        event_id: event_id.into(),
-        event_type: "payment_intent.succeeded".into(),
-        order,
-        amount_received: 500,
-        currency: "eur".into(),
-    }
+/// An event in the shape of <https://docs.stripe.com/api/events/object>.
+fn event(id: &str, r#type: &str, object: &Value) -> Value {
+    json!({
+        "id": id,
+        "object": "event",
+        "api_version": "2024-06-20",
+        "created": 1_700_000_000,
+        "data": { "object": object },
+        "livemode": false,
+        "pending_webhooks": 1,
+        "request": { "id": null, "idempotency_key": null },
+        "type": r#type,
+    })
+}
+
+fn full_payment(event_id: &str, order: Option<i64>) -> Value {
+    let metadata = match order {
+        Some(order) => json!({ "shop_order": order.to_string() }),
+        None => json!({}),
+    };
+    let intent = json!({
+        "id": "pi_1",
+        "object": "payment_intent",
+        "amount": 500,
+        "amount_received": 500,
+        "currency": "eur",
+        "customer": null,
+        "metadata": metadata,
+        "status": "succeeded",
+    });
+    event(event_id, "payment_intent.succeeded", &intent)
 }
 
 #[tokio::test]
@@ -115,7 +163,7 @@ async fn a_resent_event_pays_an_order_that_was_committed_after_the_first_deliver
     shop.deliver(&other_service).await.assert_fresh(200);
 }
 
-async fn assert_pays_no_order(status: u16, change: impl FnOnce(&mut Payment)) {
+async fn assert_pays_no_order(status: u16, change: impl FnOnce(&mut Value)) {
     let shop = Shop::new().await;
     shop.add_order(1).await;
     let mut payment = full_payment("evt_1", Some(1));
@@ -129,19 +177,46 @@ async fn assert_pays_no_order(status: u16, change: impl FnOnce(&mut Payment)) {
 }
 
 #[tokio::test]
+async fn events_with_other_kinds_of_object_are_ignored() {
+    let shop = Shop::new().await;
+    let customer = json!({ "id": "cus_1", "object": "customer", "currency": null, "metadata": {} });
+    let charge = json!({ "id": "ch_1", "object": "charge", "amount": 500, "currency": "eur" });
+    let balance =
+        json!({ "object": "balance", "available": [{ "amount": 500, "currency": "eur" }] });
+    for event in [
+        event("evt_1", "customer.created", &customer),
+        event("evt_2", "charge.succeeded", &charge),
+        event("evt_3", "balance.available", &balance),
+    ] {
+        shop.deliver(&event).await.assert_fresh(200);
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_payment_is_sent_again() {
+    assert_pays_no_order(503, |event| event["data"]["object"] = json!({})).await;
+}
+
+#[tokio::test]
 async fn a_pending_payment_pays_no_order() {
     let pending = "payment_intent.processing";
-    assert_pays_no_order(200, |payment| payment.event_type = pending.into()).await;
+    assert_pays_no_order(200, |payment| payment["type"] = pending.into()).await;
 }
 
 #[tokio::test]
 async fn a_smaller_amount_pays_no_order() {
-    assert_pays_no_order(503, |payment| payment.amount_received = 50).await;
+    assert_pays_no_order(503, |event| {
+        event["data"]["object"]["amount_received"] = 50.into();
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn another_currency_pays_no_order() {
-    assert_pays_no_order(503, |payment| payment.currency = "jpy".into()).await;
+    assert_pays_no_order(503, |event| {
+        event["data"]["object"]["currency"] = "jpy".into();
+    })
+    .await;
 }
 
 #[tokio::test]

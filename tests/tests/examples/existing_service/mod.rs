@@ -2,25 +2,33 @@
 
 mod tests;
 
-use std::time::Duration;
+use self::tests::routes;
 
-use axum::{BoxError, Extension, Router};
+use std::{env, time::Duration};
+
+use axum::BoxError;
 use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, shutdown_signal};
 use tokio::net::TcpListener;
 
-/// `routes` is your existing router, with its authentication.
-async fn run(routes: Router, listener: TcpListener, redis_url: &str) -> Result<(), BoxError> {
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    tracing_subscriber::fmt::init();
+
     // The name separates this service from others that use the same Redis.
-    let store = RedisStore::connect(redis_url, "orders-api").await?;
-    // Handlers without the option `subject` look for a `Subject` in the request.
-    let runtime = IdempotencyRuntime::builder(Caller::subject())
-        .store(store)
-        .build()?;
-    let app = routes.layer(Extension(runtime.clone()));
+    let store = RedisStore::connect(&env::var("REDIS_URL")?, "orders-api").await?;
+    // A subject stays the same if the client refreshes its token.
+    let caller = Caller::subject();
+    let runtime = IdempotencyRuntime::builder(caller).store(store).build()?;
+    runtime.install()?;
+
+    // This is your existing router, with its authentication.
+    let app = routes();
+    let listener = TcpListener::bind(env::var("LISTEN_ADDRESS")?).await?;
 
     let signal = shutdown_signal()?;
     let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
     // Kubernetes kills the process 30 s after the signal.
     let limit = Duration::from_secs(25);
-    Ok(runtime.serve(server, signal, limit).await?)
+    runtime.serve(server, signal, limit).await?;
+    Ok(())
 }

@@ -31,7 +31,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::run;
+use crate::sample::{self, run_main};
 
 const LIMIT: Duration = Duration::from_secs(8);
 const BACKLOG: usize = 200;
@@ -189,22 +189,21 @@ async fn after_sigterm_the_process_ends_despite_a_stream_and_cuts_off_no_work() 
     assert_eq!(orders.count(), 2);
 }
 
-#[tokio::test]
+pub(super) fn routes() -> Router {
+    Router::new().route("/", get(async || "tea"))
+}
+
+#[test]
 #[ignore = "another test runs it in a process of its own"]
-async fn serve_an_existing_router() {
-    let redis: String = arguments();
-    let routes = Router::new().route("/", get(async || "tea"));
-    run(routes, listen().await, &redis).await.unwrap();
+fn serve_an_existing_router() {
+    run_main(super::main);
 }
 
 #[tokio::test]
 async fn the_service_answers_while_redis_is_down_and_ends_after_ctrl_c() {
     let mut redis = RedisServer::start();
-    let service = Process::start(
-        "existing_service::tests::serve_an_existing_router",
-        &redis.url(),
-    )
-    .await;
+    let test = "existing_service::tests::serve_an_existing_router";
+    let service = sample::start(test, &[("REDIS_URL", &redis.url())]).await;
     redis.kill();
     assert_eq!(reqwest::get(service.url()).await.unwrap().status(), 200);
     service.signal(Signal::INT);
