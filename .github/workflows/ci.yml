@@ -48,7 +48,8 @@ jobs:
       - uses: actions/checkout@v5
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - uses: Swatinem/rust-cache@v2
-      - run: cargo test --locked --no-fail-fast
+      - run: cargo test --locked --no-fail-fast --features much-time,idempotent-ui-tests/sqlx
+      - run: cargo test --locked --no-fail-fast -p idempotent-runtime
 
   # The tests need Unix, so this job only builds the library. aws-lc-rs would need NASM.
   windows:

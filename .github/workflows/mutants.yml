@@ -23,7 +23,7 @@ jobs:
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo install --locked cargo-mutants@27.1.0
       # The exit code is 2 if a mutant survives, and 3 if a mutant makes a test hang.
-      - run: cargo mutants --in-place --shard ${{ matrix.shard }}/16 || [[ $? == [23] ]]
+      - run: cargo mutants -p idempotent-runtime --in-place --shard ${{ matrix.shard }}/16 || [[ $? == [23] ]]
         timeout-minutes: 330
       # On a slow machine, a survivor can look like a mutant that hangs.
       - name: List the survivors and the timeouts

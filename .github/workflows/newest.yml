@@ -1,5 +1,6 @@
-# Other crates publish new versions without a change here, so these jobs run on a schedule.
-name: Newest versions
+# Other crates publish new versions without a change here, so these jobs run on a schedule. So does
+# a test that is too long for each push.
+name: Weekly
 
 on:
   schedule:
@@ -54,7 +55,8 @@ jobs:
         env:
           CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS: allow
       - run: cargo check --workspace --all-targets --all-features
-      - run: cargo test
+      - run: cargo test --features much-time,idempotent-ui-tests/sqlx
+      - run: cargo test -p idempotent-runtime
       # Transactions use a part of `sqlx-core` that is exempt from semver. The tests start their own servers.
       - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends postgresql
       - run: cargo test --workspace --all-features --no-fail-fast --test transaction --test orm --test messages
@@ -68,7 +70,28 @@ jobs:
       - run: rustup toolchain install stable nightly --profile minimal
       - name: Check with the oldest version that each direct dependency may have
         run: |
-          sed -i -e '/^default-members/d' -e '/^members = /,/^]/c members = ["idempotent-macros", "idempotent-runtime"]' Cargo.toml
+          sed -i -e '/^default-members/,/^]/d' -e '/^members = /,/^]/c members = ["idempotent-macros", "idempotent-runtime"]' Cargo.toml
           rm Cargo.lock
           cargo +nightly update -Z direct-minimal-versions
           cargo +stable check --locked -p idempotent-runtime --all-features
+
+  # An advisory can appear for a version that is already in `Cargo.lock`.
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories
+
+  # Compares the library with plain sqlx. See "Long runs" in `tests/README.md`.
+  slow-postgres:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends postgresql
+      - run: cargo test --locked --workspace --all-features --test slow_postgres -- --ignored --nocapture
+        env:
+          SLOW_POSTGRES_SEEDS: 1-200

@@ -2,17 +2,14 @@
 //! own. The test takes a [`Service`], or a fixture that is made from one.
 
 use futures_util::future::{LocalBoxFuture, try_join_all};
-use idempotent_runtime::{
-    Error, MemoryStore, PostgresStore, RedisStore, SqliteStore, store::Store,
-};
+#[cfg(feature = "much-time")]
+use idempotent_runtime::RedisStore;
+use idempotent_runtime::{Error, MemoryStore, PostgresStore, SqliteStore, store::Store};
 use tokio::runtime::Builder;
 
-use crate::{
-    postgres::PostgresDatabase,
-    redis::{RedisCluster, RedisSentinel, RedisServer},
-    service::Service,
-    sqlite::SqliteFile,
-};
+#[cfg(feature = "much-time")]
+use crate::redis::{RedisCluster, RedisSentinel, RedisServer};
+use crate::{postgres::PostgresDatabase, service::Service, sqlite::SqliteFile};
 
 /// The number of replicas that have connections of their own.
 pub const REPLICAS: usize = 3;
@@ -55,6 +52,7 @@ macro_rules! stores {
     (@store sqlite $($rest:tt)+) => { $crate::stores!(@test sqlite $($rest)+); };
     (@store $($rest:tt)+) => {
         $crate::stores!(@test
+            #[cfg(feature = "much-time")]
             #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
             $($rest)+
         );
@@ -100,6 +98,7 @@ pub fn without_server(service: impl FnOnce() -> Service, test: Test<'_>) {
 }
 
 /// Runs the test on a single Redis server.
+#[cfg(feature = "much-time")]
 pub fn redis(test: Test<'_>) {
     let server = RedisServer::start();
     let store = async || RedisStore::connect(&server.url(), "tests").await;
@@ -107,6 +106,7 @@ pub fn redis(test: Test<'_>) {
 }
 
 /// Runs the test on a Redis master that is found through Sentinel.
+#[cfg(feature = "much-time")]
 pub fn sentinel(test: Test<'_>) {
     let servers = RedisSentinel::start();
     let store = || RedisStore::connect_sentinel(servers.urls(), servers.name(), "tests");
@@ -114,6 +114,7 @@ pub fn sentinel(test: Test<'_>) {
 }
 
 /// Runs the test on a Redis Cluster.
+#[cfg(feature = "much-time")]
 pub fn cluster(test: Test<'_>) {
     let servers = RedisCluster::start();
     let store = || RedisStore::connect_cluster(servers.urls(), "tests");

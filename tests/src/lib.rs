@@ -48,8 +48,8 @@ pub mod random;
 
 pub use self::server::{free_port, require_servers};
 
-/// Runs the examples of the README.
-#[cfg(doctest)]
+/// Runs the examples of the README, one of which needs the client of Redis.
+#[cfg(all(doctest, feature = "much-time"))]
 #[doc = include_str!("../../README.md")]
 struct Readme;
 

@@ -2,20 +2,13 @@
 
 use std::{fs, path::Path};
 
-/// The number of cases in `directory`, so that the test notices lost cases.
-fn assert_cases(directory: &str, least: usize) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
-    let entries =
-        fs::read_dir(&directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    let cases = entries
-        .filter_map(Result::ok)
-        .filter(|entry| entry.path().extension().is_some_and(|end| end == "rs"));
-    let cases = cases.count();
-    assert!(
-        cases >= least,
-        "{} holds {cases} cases, expected {least}",
-        directory.display()
-    );
+/// True if the case has a transaction or a workflow, or if its message lists the types that
+/// implement a trait. That list depends on the features.
+fn needs_sqlx(case: &Path) -> bool {
+    let source = fs::read_to_string(case).expect("a case");
+    let message = fs::read_to_string(case.with_extension("stderr")).unwrap_or_default();
+    let words = ["sqlx", "transaction", "workflow"];
+    words.iter().any(|word| source.contains(word)) || message.contains("other types implement")
 }
 
 #[test]
@@ -24,8 +17,18 @@ fn assert_cases(directory: &str, least: usize) {
     ignore = "the expected messages are those of Rust 1.95"
 )]
 fn messages() {
-    assert_cases("fail", 45);
-    trybuild::TestCases::new().compile_fail("fail/*.rs");
+    let folder = fs::read_dir("fail").expect("the folder of the cases");
+    let mut paths: Vec<_> = folder.map(|entry| entry.expect("a file").path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|end| end == "rs"));
+    assert!(paths.len() >= 45, "only {} cases found", paths.len());
+    paths.sort();
+
+    let cases = trybuild::TestCases::new();
+    for path in paths {
+        if cfg!(feature = "sqlx") || !needs_sqlx(&path) {
+            cases.compile_fail(path);
+        }
+    }
 }
 
 /// The test `messages` compares `readme.stderr` with what the compiler says.

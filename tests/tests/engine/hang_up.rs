@@ -62,7 +62,7 @@ async fn clients_that_disconnect_cause_no_more_claims_than_clients_that_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_full_retry_queue_does_not_let_each_client_that_disconnects_send_a_claim() {
     let replica = distant_replica();
     replica.send("/", "x").await.assert_fresh(201);

@@ -205,7 +205,7 @@ async fn a_claim_is_renewed_until_its_record_is_stored() {
 /// After an outage 20,000 responses wait for the store. At ten milliseconds each they take longer
 /// than a lease.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_claim_is_renewed_before_waiting_responses_are_stored() {
     let service = Service::default();
     let (one, two) = (service.replica(), service.replica());

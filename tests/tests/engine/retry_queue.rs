@@ -158,7 +158,7 @@ async fn the_memory_of_waiting_responses_is_limited() {
 
 /// The store accepts claims and rejects records, so every request leaves a waiting response.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn requests_are_rejected_when_their_response_would_not_fit() {
     let (log, _guard) = Log::begin();
     let link = FaultyStore::new(LeasedStore::new()).yielding();
@@ -196,7 +196,7 @@ async fn sized(size: String) -> (StatusCode, Vec<u8>) {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn clients_that_disconnect_do_not_hold_up_the_records_of_others() {
     let service = Service::default();
     let replica = service.replica();
@@ -221,7 +221,7 @@ async fn clients_that_disconnect_do_not_hold_up_the_records_of_others() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_long_queue_does_not_block_the_key_of_a_request_that_never_ran() {
     let replica = Service::default().replica();
     replica

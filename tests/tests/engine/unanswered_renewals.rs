@@ -73,7 +73,7 @@ async fn the_renewals_of_one_handler_stay_well_under_a_lease_apart() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn the_renewals_of_many_handlers_stay_well_under_a_lease_apart() {
     let gap = longest_gap_between_renewals(1500).await;
     assert!(gap <= millis(16_000), "{gap:?}");

@@ -7,17 +7,27 @@
     clippy::unwrap_used,
     reason = "a test fails by panicking"
 )]
+#![cfg_attr(
+    not(feature = "much-time"),
+    expect(dead_code, reason = "only the tests of the relay use some helpers")
+)]
 
 mod settings;
 mod consumer;
 mod inbox;
 mod batch;
 mod outbox;
+#[cfg(feature = "much-time")]
 mod table_names;
+#[cfg(feature = "much-time")]
 mod relay;
+#[cfg(feature = "much-time")]
 mod ordering;
+#[cfg(feature = "much-time")]
 mod outage;
+#[cfg(feature = "much-time")]
 mod killed_relays;
+#[cfg(feature = "much-time")]
 mod deadly_event;
 mod in_process_bus;
 mod broker;

@@ -114,7 +114,7 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_message_wakes_an_idle_relay() {
     let service = MessageService::sqlite().await;
     let relay = Relay::new(&service.outbox, Broker::new());

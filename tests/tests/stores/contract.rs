@@ -11,12 +11,16 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use idempotent_runtime::{
-    MemoryStore, PostgresStore, RedisStore, SqliteStore,
+    MemoryStore, PostgresStore, SqliteStore,
     lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
-    store::{Cache, LockedStore, RedisCache, Store, StoreError, WhenFull},
+    store::{Cache, LockedStore, Store, StoreError, WhenFull},
     testing::{self, FaultyStore, LeasedStore},
 };
-use idempotent_tests::{postgres::PostgresDatabase, redis::RedisServer, sqlite::SqliteFile};
+#[cfg(feature = "much-time")]
+use idempotent_runtime::{RedisStore, store::RedisCache};
+#[cfg(feature = "much-time")]
+use idempotent_tests::redis::RedisServer;
+use idempotent_tests::{postgres::PostgresDatabase, sqlite::SqliteFile};
 
 use crate::faulty_cache::MapCache;
 
@@ -49,6 +53,7 @@ async fn cache_and_lock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "much-time")]
 async fn redis() {
     let server = RedisServer::start();
     let store = RedisStore::connect(&server.url(), "tests").await.unwrap();
@@ -57,6 +62,7 @@ async fn redis() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "much-time")]
 async fn redis_cache_and_lock() {
     let server = RedisServer::start();
     let cache = async || RedisCache::connect(&server.url(), "tests").await.unwrap();

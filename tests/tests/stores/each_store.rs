@@ -1,7 +1,9 @@
 //! The stores on which the promises are checked.
 
 use idempotent_runtime::{lock::InProcessLock, store::LockedStore};
-pub(crate) use idempotent_tests::each_store::{leased, memory, postgres, redis, sqlite};
+pub(crate) use idempotent_tests::each_store::{leased, memory, sqlite};
+#[cfg(feature = "much-time")]
+pub(crate) use idempotent_tests::each_store::{postgres, redis};
 use idempotent_tests::{
     each_store::{REPLICAS, Test, without_server},
     service::Service,

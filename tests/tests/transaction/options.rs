@@ -206,7 +206,7 @@ async fn pay_and_cut(_tx: Tx<Postgres>, Extension(proxy): Extension<Arc<Proxy>>)
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_handler_that_hangs_in_its_transaction_is_logged() {
     #[idempotent(transaction)]
     async fn hang(_tx: Tx<Sqlite>) {

@@ -92,7 +92,7 @@ async fn leave_paid(shop: &Shop, orders: &[String]) {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn stalls_of_the_store_or_kills_beside_a_hanging_provider_park_nothing() {
     for is_kill in [false, true] {
         let (shop, orders) = (shop(), numbers(200));
@@ -120,7 +120,7 @@ async fn stalls_of_the_store_or_kills_beside_a_hanging_provider_park_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn ten_minutes_of_panics_park_nothing() {
     let (shop, orders) = (shop(), numbers(200));
     shop.provider.always("charge", Plan::Panic);
@@ -169,7 +169,7 @@ impl CrashingReplica {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn the_neighbours_of_an_input_that_kills_its_process_finish() {
     let (shop, orders) = (shop(), numbers(20 * 40));
     let replica = CrashingReplica::start(&shop, CALL / 10);
@@ -184,7 +184,7 @@ async fn the_neighbours_of_an_input_that_kills_its_process_finish() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn an_input_that_kills_its_process_does_so_ever_more_rarely() {
     // For a whole day, dead replicas probe the store and retries poll it. This makes both rare.
     let shop =
@@ -198,7 +198,7 @@ async fn an_input_that_kills_its_process_does_so_ever_more_rarely() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_kill_during_retries_does_not_slow_down_the_worker() {
     let (shop, orders) = (shop(), numbers(2000));
     leave_paid(&shop, &orders).await;
@@ -238,7 +238,7 @@ async fn a_pass_ends_although_journals_keep_failing() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_cancellation_does_not_end_the_backoff_after_crashes() {
     let shop = shop();
     let replica = CrashingReplica::start(&shop, 3 * SECOND);
@@ -258,7 +258,7 @@ async fn a_cancellation_does_not_end_the_backoff_after_crashes() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_customer_whose_payments_hang_delays_another_by_three_minutes_at_most() {
     // Only a call has a timeout of its own, so a workflow hangs for longer at `paid`.
     let cases = ["charge", "paid"].map(|place| [0, 37, 65, 97].map(|time| (place, time)));
@@ -279,7 +279,7 @@ async fn a_customer_whose_payments_hang_delays_another_by_three_minutes_at_most(
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn old_replicas_leave_an_input_with_a_new_field_to_the_new_one() {
     let (old, orders) = (shop(), numbers(40));
     let new = old.with_version(ShopVersion::Coupons);

@@ -87,7 +87,7 @@ async fn tries_in_an_hour(shop: Shop, operation: &str, error: Plan, client: Clie
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn an_outage_of_an_hour_gets_at_most_50_tries() {
     for client in [Client::AsksOnce, Client::Polls, Client::None] {
         for (shop, operation, error) in [

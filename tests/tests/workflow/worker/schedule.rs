@@ -138,7 +138,7 @@ async fn journals_that_wait_or_are_paused_cost_the_worker_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
 async fn a_backlog_runs_a_few_attempts_at_once_beside_live_requests() {
     const BACKLOG: usize = 10_000;
     let shop = Shop::on(MemoryStore::new()).with_settings(|settings| {
