@@ -116,7 +116,8 @@ pub(crate) async fn run(schedule: &Schedule, variant: Variant) -> Results {
     let traffic = async {
         let attempts = clients.iter().map(|client| client.attempt(&first, began));
         let faults = (schedule.faults.iter()).map(|period| inject(period, &proxy, &admin, began));
-        let (attempts, _) = join(join_all(attempts), join_all(faults)).await;
+        // A fault that begins at once must come before the first request.
+        let (_, attempts) = join(join_all(faults), join_all(attempts)).await;
         traffic_end.cancel();
         (attempts, proxy.connections() - first_logins)
     };
@@ -231,7 +232,9 @@ impl Client {
 
 /// If two faults change the same rule of the proxy, the later change counts.
 async fn inject(period: &Period, proxy: &Proxy, admin: &PgPool, began: Instant) {
-    sleep_until(began + period.begin).await;
+    if !period.begin.is_zero() {
+        sleep_until(began + period.begin).await;
+    }
     match period.fault {
         Fault::LateReplies(delay) => proxy.delay_replies(delay),
         Fault::SlowCommits(time) => delay_commits(admin, time).await,
