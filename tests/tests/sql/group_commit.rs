@@ -44,6 +44,8 @@ use super::stores;
 const SOON: Duration = Duration::from_secs(3);
 /// Too large for a batch.
 const LARGE: usize = 100_000;
+/// Just small enough for a batch.
+const NEARLY_LARGE: usize = 16_000;
 /// Occurs in the values of a batch, but not in the statement that a new connection prepares.
 const BATCH_VALUES: &[u8] = br#""may_insert":"#;
 
@@ -332,6 +334,72 @@ async fn replays_share_a_round_trip_and_a_large_replay_needs_only_one() {
                 assert!(replayed.unwrap() == ClaimOutcome::Completed(record(bytes)));
             }
             proxy.round_trips() == before + 1
+        })
+        .await;
+    }
+}
+
+/// A replay that is sent alone would wait for the pool, which a backlog of handlers has filled.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn hundreds_of_renewals_share_a_round_trip_with_a_large_replay() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 5);
+    let store = stores::postgres(pool).await;
+    assert_completed(&store, 0..1, LARGE).await;
+    let renew = async |n| store.renew(&key(n), claim(token(n))).await;
+    eventually("all need one round trip", async || {
+        let before = proxy.round_trips();
+        let (renewals, replays) =
+            join(join_all((1..500).map(renew)), claim_all(&store, 0..1)).await;
+        let is_replayed = matches!(replays[..], [Ok(ClaimOutcome::Completed(_))]);
+        renewals.iter().all(Result::is_ok) && is_replayed && proxy.round_trips() == before + 1
+    })
+    .await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_burst_of_large_records_on_a_slow_link_lets_no_renewal_and_no_claim_time_out() {
+    const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 5);
+    let store = stores::postgres(pool).await;
+    assert_claimed(&store, 0..1).await;
+    open_both_connections(&store).await;
+    // After a slow batch, the store waits longer before it sends the queue's writes alone.
+    proxy.delay_replies(Duration::from_millis(750));
+    assert_renewed(&store, 0).await;
+    // The proxy forwards at most 64 KiB in this time, so all records together need eight seconds.
+    proxy.delay(Duration::from_millis(30));
+    let writes = join(assert_renewed(&store, 0), assert_claimed(&store, 1..2));
+    let burst = join_all((100..600).map(|n| complete(&store, n, NEARLY_LARGE)));
+    tokio::select! {
+        biased;
+        written = timeout(COMMAND_TIMEOUT, writes) => assert!(written.is_ok()),
+        _ = burst => panic!("the renewal or the claim has waited for the whole burst"),
+    }
+}
+
+on_both!(a_new_key_waits_only_for_a_few_batches_of_a_backlog);
+async fn a_new_key_waits_only_for_a_few_batches_of_a_backlog(store: impl Store) {
+    let mut keys = 0..;
+    for (bytes, batch_size) in [(10, 512), (NEARLY_LARGE, 64)] {
+        // On a busy machine, a stall can send the writes alone, in any order.
+        eventually("the claim overtakes half of the backlog", async || {
+            let ended = Cell::new(0);
+            let backlog = join_all(keys.by_ref().take(6 * batch_size).map(async |n| {
+                drop(complete(&store, n, bytes).await);
+                ended.set(ended.get() + 1);
+            }));
+            let new_key = keys.next().unwrap();
+            tokio::select! {
+                biased;
+                _ = backlog => false,
+                claimed = claim_all(&store, new_key..new_key + 1) => {
+                    claimed.iter().all(Result::is_ok) && ended.get() <= 3 * batch_size
+                }
+            }
         })
         .await;
     }

@@ -26,8 +26,11 @@ const READ_BATCH: Statement = Statement {
 
 /// A larger record or journal is written alone, so that it delays no other write.
 const MAX_WRITTEN_BYTES: usize = 16 << 10;
-/// A batch returns stored entries of at most this size in all. Each write has an equal share.
+/// The stored entries that a batch returns share this size equally.
 const MAX_FOUND_BYTES: usize = 8 << 20;
+/// Each read counts for a share, but only this many writes do. The others are renewals, which rarely
+/// return an entry. They must not push a large replay out of the batch.
+const MAX_SHARING_WRITES: usize = 64;
 
 /// When an entry is written.
 #[derive(Clone, Copy)]
@@ -131,6 +134,11 @@ impl BatchCommand {
             is_read: false,
         })
     }
+
+    /// How many bytes this command adds to the statement.
+    pub(super) fn size(&self) -> usize {
+        self.json.len()
+    }
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
@@ -141,9 +149,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         connection: &mut DB::Connection,
         commands: &[BatchCommand],
     ) -> sqlx::Result<Vec<EntryRow>> {
+        let reads = commands.iter().filter(|command| command.is_read).count();
         let max_found_bytes = match commands.len() {
             ..=1 => usize::MAX,
-            count => MAX_FOUND_BYTES / count,
+            count => MAX_FOUND_BYTES / count.min(reads + MAX_SHARING_WRITES),
         };
         let items: Vec<_> = commands.iter().map(|command| &*command.json).collect();
         let json = format!("[{}]", items.join(","));
@@ -152,7 +161,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             Value::Text(&json),
             Value::Number(max_found_bytes.try_into().unwrap_or(i64::MAX)),
         ];
-        let is_read = commands.iter().all(|command| command.is_read);
+        let is_read = reads == commands.len();
         let statement = if is_read { READ_BATCH } else { BATCH };
         DB::fetch(connection, &self.sql(statement), &values).await
     }

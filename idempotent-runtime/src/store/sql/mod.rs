@@ -9,7 +9,7 @@
 //! key_queue ──────── waits for the earlier writes of its key
 //!   │
 //!   ▼
-//! group_commit ───── waits for the next batch, running requests first ──► batch.sql
+//! group_commit ───── waits for the next batch ──► batch.sql
 //!   │
 //!   │ The batch has left the write out, or no batch is sent in time. A removal always goes on.
 //!   ▼
