@@ -16,8 +16,6 @@ const MAX_MACHINE_LAG: Duration = Duration::from_millis(200);
 const SETTLING_TIME: Duration = Duration::from_secs(10);
 /// The guide promises a share of the 2xx for pools of at least this size.
 const MIN_POOL_SIZE: u32 = 10;
-/// With more requests a second, the renewals of `own_transaction` can fill the batches.
-const MAX_OWN_TRANSACTION_RATE: u32 = 15;
 /// A service has recovered when each further request succeeds within this time.
 const NORMAL_LATENCY: Duration = Duration::from_secs(1);
 /// How much later than the control the service may recover.
@@ -49,31 +47,46 @@ impl Comparison {
     }
 
     /// This holds for every schedule, also on a busy machine.
-    pub(crate) fn has_one_row_for_each_key(&self) -> bool {
-        self.ours.orders_without_one_row.is_empty()
+    pub(crate) fn has_no_doubled_row(&self) -> bool {
+        self.ours.doubled_orders.is_empty()
+    }
+
+    /// This holds for every schedule, but the retries can run out on a busy machine.
+    pub(crate) fn has_no_missing_row(&self) -> bool {
+        self.ours.missing_orders.is_empty()
     }
 
     pub(crate) fn broken_promises(&self) -> Vec<&'static str> {
         let Self { ours, control, .. } = self;
-        let mut promises = vec![("one row for each key", self.has_one_row_for_each_key())];
+        let mut promises = vec![
+            ("no doubled row", self.has_no_doubled_row()),
+            ("no missing row", self.has_no_missing_row()),
+        ];
         if let Some(period) = self.schedule.fault_within_limits() {
             let latest_recovery = self.recovery(control) + MAX_RECOVERY_DELAY;
-            promises.push(("no second run", ours.second_runs == 0));
-            promises.push(("recovery", self.recovery(ours) <= latest_recovery));
-            if !self.is_own_transaction_overloaded(period.fault) {
-                let min_served = self.served(control) * self.min_percentage(period.fault) / 100;
-                promises.push(("share of the 2xx", self.served(ours) >= min_served));
-                promises.push(("logins", ours.logins <= self.max_logins(period)));
+            let min_served = self.served(control) * self.min_percentage(period.fault) / 100;
+            promises.extend([
+                ("no second run", ours.second_runs == 0),
+                ("recovery", self.recovery(ours) <= latest_recovery),
+                ("share of the 2xx", self.served(ours) >= min_served),
+                ("logins", ours.logins <= self.max_logins(period)),
+            ]);
+            let is_slow = matches!(period.fault, Fault::LateReplies(_) | Fault::SlowCommits(_));
+            if is_slow && self.schedule.pool_size >= MIN_POOL_SIZE {
+                let (failed, all) = self.bystander_failures(ours);
+                promises.push(("nine tenths of the bystander", failed * 10 <= all));
             }
         }
         let broken = promises.into_iter().filter(|(_, holds)| !holds);
         broken.map(|(promise, _)| promise).collect()
     }
 
-    fn is_own_transaction_overloaded(&self, fault: Fault) -> bool {
-        self.schedule.route == Route::OwnTransaction
-            && matches!(fault, Fault::LateReplies(_) | Fault::SlowCommits(_))
-            && self.schedule.requests_per_second > MAX_OWN_TRANSACTION_RATE
+    /// Counts the bystander's requests during the first fault: those that have failed, and all.
+    fn bystander_failures(&self, results: &Results) -> (usize, usize) {
+        let attempts = (results.bystander_attempts.iter())
+            .filter(|attempt| self.schedule.faults[0].contains(attempt.sent_at));
+        let failed = attempts.clone().filter(|attempt| attempt.has_failed());
+        (failed.count(), attempts.count())
     }
 
     /// How many requests got a 2xx during the first fault. A replay is the work of the second replica.
@@ -153,6 +166,10 @@ impl fmt::Display for Comparison {
         row("2xx during the fault", &|results| {
             self.served(results).to_string()
         })?;
+        row("bystander's failures", &|results| {
+            let (failed, all) = self.bystander_failures(results);
+            format!("{failed} of {all}")
+        })?;
         row("recovery", &|results| {
             format!("{:.1?}", self.recovery(results))
         })?;
@@ -161,7 +178,7 @@ impl fmt::Display for Comparison {
         row("lag of the machine", &|results| {
             format!("{:.0?}", results.machine_lag)
         })?;
-        let orders = &self.ours.orders_without_one_row;
-        writeln!(f, "orders without exactly one row: {orders:?}")
+        writeln!(f, "doubled orders: {:?}", self.ours.doubled_orders)?;
+        writeln!(f, "missing orders: {:?}", self.ours.missing_orders)
     }
 }

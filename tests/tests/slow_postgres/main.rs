@@ -69,8 +69,10 @@ fn chosen_seeds() -> RangeInclusive<u64> {
 #[tokio::main(flavor = "current_thread")]
 async fn passes(seed: u64) -> Option<bool> {
     let comparison = Comparison::run(Schedule::random(seed)).await;
-    if comparison.was_machine_busy() && comparison.has_one_row_for_each_key() {
-        println!("SLOW_POSTGRES_SEEDS={seed} is repeated, because the machine was busy");
+    if comparison.was_machine_busy() && comparison.has_no_doubled_row() {
+        println!(
+            "SLOW_POSTGRES_SEEDS={seed} is repeated, because the machine was busy\n{comparison}"
+        );
         return None;
     }
     let broken = comparison.broken_promises();
@@ -82,7 +84,8 @@ async fn passes(seed: u64) -> Option<bool> {
 async fn compare(schedule: Schedule) -> Results {
     let comparison = Comparison::run(schedule).await;
     println!("{comparison}");
-    assert!(comparison.has_one_row_for_each_key());
+    assert!(comparison.has_no_doubled_row());
+    assert!(comparison.has_no_missing_row());
     assert_eq!(comparison.ours.second_runs, 0);
     comparison.ours
 }

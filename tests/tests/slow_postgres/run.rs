@@ -5,7 +5,7 @@
 //! retries ─────────► second replica ───────────► PostgreSQL
 //! ```
 
-use std::{iter, sync::Arc, time::Duration};
+use std::{collections::HashMap, iter, sync::Arc, time::Duration};
 
 use axum::Router;
 use futures_util::future::{join, join_all, join3};
@@ -30,6 +30,7 @@ use super::{
 const SECOND: Duration = Duration::from_secs(1);
 /// Even a patient client gives up after this time.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(90);
+const BYSTANDER_REQUESTS_PER_SECOND: u32 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Variant {
@@ -41,18 +42,23 @@ pub(crate) enum Variant {
 pub(crate) struct Results {
     /// The first attempts of the short requests whose clients have stayed.
     pub(crate) attempts: Vec<Attempt>,
+    /// Those of the bystander, which are not in `attempts`.
+    pub(crate) bystander_attempts: Vec<Attempt>,
     pub(crate) leaving_clients: usize,
     /// The logins of the first replica, after its pool was full.
     pub(crate) logins: usize,
     /// How often a plain handler began although its key was running or had succeeded.
     pub(crate) second_runs: usize,
-    /// The orders in a transaction that have no row, or several.
-    pub(crate) orders_without_one_row: Vec<i64>,
+    /// The orders in a transaction that have several rows.
+    pub(crate) doubled_orders: Vec<i64>,
+    /// The orders in a transaction that have no row.
+    pub(crate) missing_orders: Vec<i64>,
     /// The longest time by which the machine has delayed a timer and a trivial query.
     pub(crate) machine_lag: Duration,
 }
 
 pub(crate) struct Attempt {
+    route: Route,
     pub(crate) sent_at: Duration,
     pub(crate) ended_at: Duration,
     pub(crate) outcome: Outcome,
@@ -131,21 +137,28 @@ pub(crate) async fn run(schedule: &Schedule, variant: Variant) -> Results {
     )
     .await;
 
-    let rows = sqlx::query_scalar("SELECT number FROM orders GROUP BY 1 HAVING count(*) = 1");
-    let with_one_row: Vec<i64> = rows.fetch_all(&admin).await.unwrap();
+    let (bystander_attempts, attempts) =
+        (attempts.into_iter().flatten()).partition(|attempt| attempt.route == Route::Bystander);
+    let rows = sqlx::query_as("SELECT number, count(*) FROM orders GROUP BY 1");
+    let rows: HashMap<i64, i64> = rows.fetch_all(&admin).await.unwrap().into_iter().collect();
+    let orders_whose_rows = |are_wrong: fn(i64) -> bool| {
+        (clients.iter())
+            .filter(|client| matches!(client.route, Route::Transaction | Route::OwnTransaction))
+            .map(|client| client.order.number)
+            .filter(|number| are_wrong(rows.get(number).copied().unwrap_or(0)))
+            .collect()
+    };
     Results {
-        attempts: attempts.into_iter().flatten().collect(),
+        attempts,
+        bystander_attempts,
         leaving_clients: clients
             .iter()
             .filter_map(|client| client.leaves_after)
             .count(),
         logins,
         second_runs: service.second_runs.count(),
-        orders_without_one_row: (clients.iter())
-            .filter(|client| client.route != Route::Plain)
-            .map(|client| client.order.number)
-            .filter(|number| !with_one_row.contains(number))
-            .collect(),
+        doubled_orders: orders_whose_rows(|count| count > 1),
+        missing_orders: orders_whose_rows(|count| count == 0),
         machine_lag,
     }
 }
@@ -163,10 +176,15 @@ fn pool_without_delay(database: &PostgresDatabase) -> PgPool {
 /// meets each phase of a renewal.
 fn clients(schedule: &Schedule) -> Vec<Client> {
     let end_of_faults = schedule.end_of_faults();
-    let short = (0..)
-        .map(|n| SECOND * n / schedule.requests_per_second)
-        .take_while(|sends_at| *sends_at < end_of_faults + schedule.aftermath)
-        .map(|sends_at| (schedule.route, sends_at, Duration::ZERO));
+    let steady = |route, per_second| {
+        (0..)
+            .map(move |n| SECOND * n / per_second)
+            .take_while(move |sends_at| *sends_at < end_of_faults + schedule.aftermath)
+            .map(move |sends_at| (route, sends_at, Duration::ZERO))
+    };
+    let short = steady(schedule.route, schedule.requests_per_second);
+    let bystanders =
+        steady(Route::Bystander, BYSTANDER_REQUESTS_PER_SECOND).filter(|_| schedule.has_bystander);
     let long_routes = iter::once(schedule.route).chain([Route::Plain; 4]);
     let long = (long_routes.zip(0..))
         .map(|(route, n)| (route, SECOND * 2 * n, end_of_faults.max(SECOND * 42)))
@@ -178,6 +196,7 @@ fn clients(schedule: &Schedule) -> Vec<Client> {
         leaves_after: schedule
             .faults
             .iter()
+            .filter(|_| route != Route::Bystander)
             .find_map(|period| match period.fault {
                 Fault::ClientsLeave(after) if number % 2 == 0 && period.contains(sends_at) => {
                     Some(after)
@@ -185,7 +204,8 @@ fn clients(schedule: &Schedule) -> Vec<Client> {
                 _ => None,
             }),
     };
-    (0..).zip(short.chain(long)).map(client).collect()
+    let requests = short.chain(long).chain(bystanders);
+    (0..).zip(requests).map(client).collect()
 }
 
 impl Client {
@@ -195,6 +215,7 @@ impl Client {
         let limit = self.leaves_after.unwrap_or(CLIENT_TIMEOUT);
         let outcome = timeout(limit, self.send(replica)).await;
         (self.order.ready_at.is_zero() && self.leaves_after.is_none()).then(|| Attempt {
+            route: self.route,
             sent_at: self.sends_at,
             ended_at: began.elapsed(),
             outcome: outcome.unwrap_or(Fresh(504)),

@@ -20,6 +20,8 @@ pub(crate) struct Schedule {
     pub(crate) aftermath: Duration,
     /// Whether five more handlers run, which outlast the faults and a lease.
     pub(crate) has_long_requests: bool,
+    /// Whether the [bystander](Route::Bystander) gets requests too.
+    pub(crate) has_bystander: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +29,9 @@ pub(crate) enum Route {
     Plain,
     Transaction,
     OwnTransaction,
+    /// A second route with the plain attribute. Its handler uses no connection, so only the library
+    /// can make its requests fail.
+    Bystander,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -65,6 +70,7 @@ impl Schedule {
             faults: (0..count).map(|_| Period::random(random)).collect(),
             aftermath: Duration::from_secs(15),
             has_long_requests: true,
+            has_bystander: true,
         }
     }
 
@@ -77,6 +83,7 @@ impl Schedule {
             faults: faults.to_vec(),
             aftermath: Duration::ZERO,
             has_long_requests: false,
+            has_bystander: false,
         }
     }
 

@@ -1,4 +1,4 @@
-//! The same handlers with and without the attribute. Each inserts one row.
+//! The same handlers with and without the attribute. All except the bystander insert one row.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -36,6 +36,7 @@ impl Service {
             .route("/Plain", post(bare_plain))
             .route("/Transaction", post(bare_transaction))
             .route("/OwnTransaction", post(bare_transaction))
+            .route("/Bystander", post(async || ()))
             .with_state(self)
     }
 
@@ -47,8 +48,15 @@ impl Service {
             .route("/Plain", post(plain))
             .route("/Transaction", post(transaction))
             .route("/OwnTransaction", post(own_transaction))
+            .route("/Bystander", post(bystander))
             .layer(Extension(runtime.build().unwrap()))
             .with_state(self)
+    }
+
+    fn begin_plain_run(&self, order: Order) {
+        if !self.plain_orders.lock().insert(order.number) {
+            let _ = self.second_runs.add();
+        }
     }
 
     async fn insert(&self, database: impl PgExecutor<'_>, order: Order) -> Result<(), StatusCode> {
@@ -64,14 +72,17 @@ async fn bare_plain(service: State<Service>, Json(order): Json<Order>) -> Result
 
 #[idempotent]
 async fn plain(service: State<Service>, Json(order): Json<Order>) -> Result<(), StatusCode> {
-    if !service.plain_orders.lock().insert(order.number) {
-        let _ = service.second_runs.add();
-    }
+    service.begin_plain_run(order);
     let inserted = service.insert(&service.pool, order).await;
     if inserted.is_err() {
         service.plain_orders.lock().remove(&order.number);
     }
     inserted
+}
+
+#[idempotent]
+async fn bystander(service: State<Service>, Json(order): Json<Order>) {
+    service.begin_plain_run(order);
 }
 
 async fn bare_transaction(
