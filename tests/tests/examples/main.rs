@@ -12,6 +12,7 @@ mod first_workflow;
 mod demos;
 mod existing_service;
 mod shutdown;
+mod signal;
 mod production;
 mod orders;
 mod databases;
