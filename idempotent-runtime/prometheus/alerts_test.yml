@@ -288,6 +288,13 @@ tests:
         values: _x10 1+1x20 21x10
       - series: idempotency_degraded{job="failing", instance="c"}
         values: 0x40
+      # One request has found the store down. From then on, only the probes count.
+      - series: idempotency_degraded{job="quiet", instance="a", operation="claim"}
+        values: 0x9 1x30
+      - series: idempotency_degraded{job="quiet", instance="a", operation="probe"}
+        values: 0x9 120+120x20 2520x10
+      - series: idempotency_degraded{job="down-for-a-minute", instance="a", operation="probe"}
+        values: 0x9 60 120x29
       - series: idempotency_degraded{job="one-burst", instance="a"}
         values: 0x9 50x30
       - series: idempotency_degraded{job="restart", instance="a"}
@@ -300,6 +307,7 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: '{job="failing"}', value: 1 }
+          - { labels: '{job="quiet"}', value: 1 }
       - expr: count by (job) (ALERTS{alertname="IdempotencyStoreFailing", alertstate="firing"})
         eval_time: 36m
         exp_samples: []

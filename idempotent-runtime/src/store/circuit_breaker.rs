@@ -41,6 +41,7 @@ use crate::{
     record::Token,
     settings::Settings,
     store,
+    telemetry::metrics::RouteMetrics,
 };
 
 /// If a command still fails after a probe, further failures start no probe for this time. Each
@@ -145,6 +146,7 @@ enum CommandFailure {
 impl CircuitBreaker {
     /// The timeout of a command comes from `settings`, unless the store asks for more.
     pub(crate) fn new(store: Arc<dyn Store>, settings: &Settings) -> Arc<Self> {
+        RouteMetrics::unknown().begin_failures(&["probe"]);
         Arc::new_cyclic(|this| Self {
             timeout: settings.store_timeout.max(store.timeout()),
             grace_period: settings.store_grace_period,
@@ -457,6 +459,8 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
         }
         is_down |= !error.is_no_answer() || since.elapsed() >= this.grace_period;
         if is_down {
+            // The alert needs frequent failures, and requests may be rare.
+            RouteMetrics::unknown().degraded("probe");
             this.log_failure(
                 "is down: requests do not use it until it answers again",
                 &error,

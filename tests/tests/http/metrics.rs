@@ -240,6 +240,29 @@ fn failures_of_the_store_are_counted_by_operation() {
     });
 }
 
+/// The rule `IdempotencyStoreFailing` needs failures whose gaps are shorter than three minutes.
+#[test]
+fn an_outage_is_counted_until_its_end_although_no_further_request_arrives() {
+    const PROBES: &str = "idempotency.degraded{operation=probe}";
+    for fault in [Fault::Fail, Fault::Hang] {
+        run(async |seen, store, app| {
+            let mut increase_in_a_minute = async || {
+                let before = seen.get(PROBES);
+                tokio::time::sleep(Duration::from_mins(1)).await;
+                seen.get(PROBES) - before
+            };
+            store.down(fault);
+            send(&app, keyed("/", "k", "ok")).await;
+            for minute in 0..10 {
+                assert!(increase_in_a_minute().await > 0.0, "{fault:?}, {minute}");
+            }
+            store.heal();
+            increase_in_a_minute().await;
+            assert_eq!(increase_in_a_minute().await, 0.0, "{fault:?}");
+        });
+    }
+}
+
 #[test]
 fn a_second_run_with_effect_is_counted() {
     run(async |seen, store, app| {
