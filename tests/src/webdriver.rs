@@ -96,6 +96,46 @@ impl Browser {
         self.post("/back", json!({})).await;
     }
 
+    /// Presses the Reload button.
+    pub async fn reload(&self) {
+        self.post("/refresh", json!({})).await;
+    }
+
+    /// The handle of the current tab.
+    pub async fn tab(&self) -> Value {
+        value(self.client.get(format!("{}/window", self.session))).await
+    }
+
+    /// Goes to this URL in a new tab, and returns its handle.
+    pub async fn open_tab(&self, url: &str) -> Value {
+        let tab = self.post("/window/new", json!({})).await["handle"].take();
+        self.switch_to(&tab).await;
+        self.open(url).await;
+        tab
+    }
+
+    /// Makes the tab with this handle the current one.
+    pub async fn switch_to(&self, tab: &Value) {
+        self.post("/window", json!({ "handle": tab })).await;
+    }
+
+    /// Closes the current tab.
+    pub async fn close_tab(&self) {
+        value(self.client.delete(format!("{}/window", self.session))).await;
+    }
+
+    /// Runs the body of a JavaScript function in the page, and returns its result.
+    pub async fn execute(&self, script: &str) -> Value {
+        self.post("/execute/sync", json!({ "script": script, "args": [] }))
+            .await
+    }
+
+    /// Waits for the element, and clicks it.
+    pub async fn click(&self, xpath: &str) {
+        let element = self.find(xpath).await;
+        self.post(&format!("{element}/click"), json!({})).await;
+    }
+
     /// Waits for the element, and returns its path in the session.
     pub async fn find(&self, xpath: &str) -> String {
         let found = self

@@ -10,6 +10,7 @@ mod first_service;
 mod hello;
 mod first_workflow;
 mod demos;
+mod browser;
 mod existing_service;
 mod shutdown;
 mod signal;

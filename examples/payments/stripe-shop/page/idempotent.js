@@ -1,0 +1,201 @@
+// Sends a JSON request that must take effect at most once, even if the page is reloaded.
+//
+// - Use it only for routes that support the header `Idempotency-Key`. Other routes do their work
+//   again for each attempt.
+// - The server must identify its callers by a subject, such as the user's id. If it identifies them
+//   by their token, a refreshed token is a new caller.
+// - The body of an unfinished request stays in `localStorage`. So do not send passwords or card
+//   numbers with this module.
+// - The page needs HTTPS or localhost.
+// - For another origin, CORS must allow `Idempotency-Key`, and must expose `X-Idempotent-Replay`,
+//   `X-Idempotent-Unfinished` and `Retry-After`.
+
+// Longer than the server's `wait`, so that a duplicate gets the response of the first attempt.
+const ATTEMPT_TIMEOUT_MS = 15_000;
+// Longer than the server's `lease`, so that the retries outlast a crash.
+const DEADLINE_MS = 60_000;
+// Shorter than the server's `retention`, which is at least an hour. After it, a retry runs again.
+const MAX_AGE_MS = 50 * 60_000;
+const MIN_BACKOFF_MS = 250;
+const MAX_BACKOFF_MS = 5000;
+
+/**
+ * @typedef {object} Result
+ * @property {"done" | "failed" | "accepted" | "unknown" | "blocked"} state
+ *   - "done": the request has taken effect.
+ *   - "failed": the server has given a final error.
+ *   - "accepted": the server is still working on the request, which can still fail.
+ *   - "unknown": the request may have taken effect.
+ *   - "blocked": `send` has sent nothing, because an earlier request is still kept. The other
+ *     properties belong to that earlier request.
+ * @property {any} data The data of the request. Show this, because the form may have changed.
+ * @property {Reply} [reply] The response to the last attempt, if it had one.
+ * @property {() => Promise<Result>} [retry] Sends a kept request again, with its key. It is missing
+ *   if the request is too old for a safe retry.
+ * @property {() => void} [discard] Forgets a kept request. A request is kept until it is "done" or
+ *   "failed", or until you call this. Call it only if the user can see what became of the request.
+ */
+
+/** @typedef {{ status: number, headers: Headers, body?: any }} Reply */
+
+/** @typedef {{ method: string, url: string, body?: string, key: string, time: number }} Kept */
+
+/**
+ * Returns whoever is logged in now, and the headers that prove it. Returns no `user` if nobody is.
+ * If it throws, the attempt is repeated. It needs a timeout of its own.
+ *
+ * @callback Credentials
+ * @param {{ refresh: boolean }} options `refresh` is true after a 401.
+ * @returns {Promise<{ user?: string | number, headers?: Record<string, string> }>}
+ */
+
+/**
+ * Returns the functions for one form. The form has at most one unfinished request, in all tabs.
+ *
+ * @param {string} name Names the form, such as "order".
+ * @param {string | number} user The id of the user for whom the page was shown.
+ * @param {Credentials} credentials Is called before each attempt, so that no token is stored.
+ */
+export function operation(name, user, credentials) {
+  if (user == null) throw new TypeError(`The operation "${name}" needs the id of its user.`);
+  const slot = `idempotent:${name}:${user}`;
+  /** @returns {Kept | null} */
+  const load = () => JSON.parse(localStorage.getItem(slot) ?? "null");
+
+  /**
+   * Returns the "unknown" result of a kept request, or null. Call this when the page loads.
+   *
+   * @returns {Result | null}
+   */
+  function kept() {
+    const request = load();
+    return request && unfinished("unknown", request);
+  }
+
+  /**
+   * Sends `data` as JSON with a new key, and retries for up to a minute. If the request cannot be
+   * stored, this throws and sends nothing.
+   *
+   * @param {"POST" | "PUT" | "PATCH" | "DELETE"} method
+   * @param {string} path A URL, which may be relative to the page.
+   * @param {any} [data]
+   * @returns {Promise<Result>}
+   */
+  async function send(method, path, data) {
+    const earlier = load();
+    if (earlier) return unfinished("blocked", earlier);
+    // Another page may retry this request, and the key is valid only for the same URL.
+    const url = new URL(path, document.baseURI).href;
+    const body = JSON.stringify(data);
+    const request = { method, url, body, key: crypto.randomUUID(), time: Date.now() };
+    localStorage.setItem(slot, JSON.stringify(request));
+    return run(request, { isInDoubt: false });
+  }
+
+  /**
+   * @param {Kept} request
+   * @param {{ isInDoubt: boolean }} history Whether an earlier attempt may have taken effect.
+   * @returns {Promise<Result>}
+   */
+  async function run(request, { isInDoubt }) {
+    const deadline = Date.now() + DEADLINE_MS;
+    let backoff = MIN_BACKOFF_MS;
+    /** @type {Reply | undefined} */
+    let reply;
+    while (!isTooOld(request)) {
+      const previousStatus = reply?.status;
+      reply = await attempt(request, { refresh: previousStatus === 401 }).catch(noReply);
+      const next = reply ? classify(reply, isInDoubt) : "retry";
+      if (next === "done" || next === "failed") {
+        remove(request);
+        return { state: next, data: dataOf(request), reply };
+      }
+      if (next === "accepted") return unfinished("accepted", request, reply);
+      if (next === "stop" || (next === "retry-once" && reply?.status === previousStatus)) break;
+
+      // A 401 is the only one of these responses that proves that the handler has not run.
+      isInDoubt ||= reply?.status !== 401;
+      const delay = 1000 * Number(reply?.headers.get("Retry-After")) || backoff;
+      if (Date.now() + delay > deadline) break;
+      await new Promise((resolve) => setTimeout(resolve, delay));
+      backoff = Math.min(2 * backoff, MAX_BACKOFF_MS);
+    }
+    return unfinished("unknown", request, reply);
+  }
+
+  /**
+   * @param {Kept} request
+   * @param {{ refresh: boolean }} options
+   * @returns {Promise<Reply | undefined>}
+   */
+  async function attempt(request, options) {
+    const login = await credentials(options);
+    // The server has separate keys for each user, so it would do the work again for another one.
+    if (String(login.user) !== String(user)) return { status: 401, headers: new Headers() };
+    // `credentials` may have waited a long time for the user to log in.
+    if (isTooOld(request)) return undefined;
+
+    const { method, url, body, key } = request;
+    const response = await fetch(url, {
+      method,
+      headers: { ...login.headers, "Content-Type": "application/json", "Idempotency-Key": key },
+      body,
+      // Otherwise the 200 of a login page would look like a success.
+      redirect: "manual",
+      signal: AbortSignal.timeout(ATTEMPT_TIMEOUT_MS),
+    });
+    // Reading a truncated body throws, so it counts as no response.
+    const text = await response.text();
+    const { status, headers } = response;
+    const isJson = text !== "" && headers.get("Content-Type")?.includes("json");
+    return { status, headers, body: isJson ? JSON.parse(text) : text };
+  }
+
+  /**
+   * @param {Result["state"]} state
+   * @param {Kept} request
+   * @param {Reply} [reply]
+   * @returns {Result}
+   */
+  function unfinished(state, request, reply) {
+    const retry = isTooOld(request) ? undefined : () => run(request, { isInDoubt: true });
+    return { state, data: dataOf(request), reply, retry, discard: () => remove(request) };
+  }
+
+  /** @param {Kept} request */
+  function remove(request) {
+    // Another tab may have finished this request, and stored a newer one.
+    if (load()?.key === request.key) localStorage.removeItem(slot);
+  }
+
+  return { kept, send };
+}
+
+/**
+ * Decides what follows a response. "retry-once" stops if the next response has the same status.
+ *
+ * @param {Reply} reply
+ * @param {boolean} isInDoubt Whether an earlier attempt may have taken effect.
+ * @returns {"done" | "failed" | "accepted" | "retry" | "retry-once" | "stop"}
+ */
+function classify({ status, headers, body }, isInDoubt) {
+  const isSuccess = status >= 200 && status < 300;
+  if (headers.has("X-Idempotent-Replay")) return isSuccess ? "done" : "failed";
+  if (headers.has("X-Idempotent-Unfinished")) return isSuccess ? "accepted" : "retry";
+  if (isSuccess) return "done";
+  // `fetch` gives a redirect the status 0.
+  if (status === 0 || body?.retry === "never") return "stop";
+  if (body?.retry === "same-key" || headers.has("Retry-After")) return "retry";
+  if ([408, 425, 429].includes(status) || status >= 500) return "retry";
+  // A login check or a proxy can reject a retry although an earlier attempt has taken effect.
+  return status === 401 || isInDoubt ? "retry-once" : "failed";
+}
+
+/** @param {Kept} request */
+const isTooOld = (request) => Date.now() - request.time >= MAX_AGE_MS;
+
+/** @param {Kept} request */
+const dataOf = (request) => request.body && JSON.parse(request.body);
+
+/** @param {unknown} error */
+const noReply = (error) => void console.warn("An attempt has got no response.", error);

@@ -1,0 +1,278 @@
+//! The example `browser`, in Chromium. The tests use the page, and count the orders in the shop.
+
+mod visit;
+mod gateway;
+
+use std::fs;
+
+use idempotent_tests::{
+    example::workspace,
+    webdriver::{ENTER, TAB},
+};
+
+use self::{
+    gateway::Fault::{
+        ExpireToken, Hang, Lose, Problem, RedirectToLogin, Replay, RetryAfter, Status, Truncate,
+        Unfinished,
+    },
+    visit::Visit,
+};
+
+const NOTHING: [&str; 0] = [];
+const DISCARD: &str = "I have checked my orders";
+
+#[test]
+fn the_stripe_shop_has_the_same_module() {
+    let [original, copy] = ["browser", "payments/stripe-shop"].map(|example| {
+        let path = format!("examples/{example}/page/idempotent.js");
+        fs::read_to_string(workspace().join(path)).unwrap()
+    });
+    assert!(original == copy, "copy the module of `browser` again");
+}
+
+#[tokio::test]
+async fn a_visitor_with_a_keyboard_loses_responses_reloads_and_has_one_order() {
+    let visit = Visit::start().await;
+    visit.press("Lose responses for a while").await;
+    visit.browser.find("//*[@id='loss'][text()]").await;
+    let choose_and_order = format!("Tea{TAB}{ENTER}");
+    visit.browser.press("//select", &choose_and_order).await;
+    visit.until_attempts(3).await;
+
+    visit.browser.reload().await;
+    visit.assert_shown("unknown", "tea").await;
+    visit.browser.find("//li[.='Order 1: tea']").await;
+    let focused = "return document.activeElement.textContent";
+    assert_eq!(visit.browser.execute(focused).await, "Try again");
+    visit.press("Try again").await;
+    visit.assert_shown("done", "the number 1").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
+}
+
+#[tokio::test]
+async fn an_expired_token_is_refreshed_only_once() {
+    let visit = Visit::with_token_seconds("0").await;
+    visit.order("tea").await;
+    visit.assert_shown("unknown", "log in as ada").await;
+    assert_eq!(visit.attempts().len(), 2);
+}
+
+#[tokio::test]
+async fn attempts_without_a_final_response_are_repeated_with_one_key() {
+    let visit = Visit::start().await;
+    let timeout = "ATTEMPT_TIMEOUT_MS = 1000";
+    visit.edit("ATTEMPT_TIMEOUT_MS = 15_000", timeout).await;
+    visit.plan([Lose, Hang, Truncate]);
+    // The module repeats any other 4xx once, so each of these comes twice.
+    let others = [Problem("same-key"), RetryAfter(403, "0"), Unfinished(422)];
+    for fault in [408, 425, 429, 502].map(Status).into_iter().chain(others) {
+        visit.plan([fault; 2]);
+    }
+    visit.order("tea").await;
+    visit.assert_shown("done", "the number 1").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
+}
+
+#[tokio::test]
+async fn at_the_deadline_the_outcome_is_unknown_and_the_request_is_kept() {
+    let visit = Visit::start().await;
+    let deadline = "DEADLINE_MS = 500";
+    visit.edit("DEADLINE_MS = 60_000", deadline).await;
+    visit.set_lasting_fault(Some(Lose));
+    visit.order("tea").await;
+    visit.assert_shown("unknown", "tea").await;
+
+    visit.set_lasting_fault(None);
+    visit.press("Try again").await;
+    visit.assert_shown("done", "the number 1").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
+}
+
+#[tokio::test]
+async fn a_request_that_may_have_taken_effect_is_never_shown_as_failed() {
+    let visit = Visit::start().await;
+    visit.plan([Lose, Status(404), Status(404)]);
+    visit.order("tea").await;
+    visit.assert_shown("unknown", "tea").await;
+
+    visit.browser.reload().await;
+    visit.plan([Status(403); 2]);
+    visit.press("Try again").await;
+    visit.assert_shown("unknown", "tea").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
+
+    visit.press(DISCARD).await;
+    visit.plan([Problem("never")]);
+    visit.order("coffee").await;
+    visit.assert_shown("unknown", "coffee").await;
+    assert_eq!(visit.attempts().len(), 6);
+}
+
+#[tokio::test]
+async fn a_new_token_keeps_the_key_and_is_not_stored() {
+    let visit = Visit::start().await;
+    *visit.gateway.failing_refreshes.lock() = 1;
+    visit.plan([Lose, ExpireToken]);
+    visit.order("tea").await;
+    visit.assert_shown("done", "the number 1").await;
+
+    // Nothing has run before this 401, so the following 402 is final.
+    visit.plan([ExpireToken]);
+    visit.order("piano").await;
+    visit.assert_shown("failed", "declined").await;
+
+    visit.order_in_doubt("coffee").await;
+    let stored = visit.browser.execute("return JSON.stringify(localStorage)");
+    let stored = stored.await.to_string();
+    let last = visit.attempts().pop().unwrap();
+    assert!(stored.contains(&last.key), "{stored}");
+    assert!(!stored.contains(last.token.trim_start_matches("Bearer ")));
+    assert_eq!(visit.orders("ada").await, ["tea", "coffee"]);
+}
+
+#[tokio::test]
+async fn a_kept_request_waits_for_its_own_user() {
+    let visit = Visit::start().await;
+    visit.log_in_elsewhere("bob").await;
+    visit.plan([Lose, ExpireToken]);
+    visit.order("tea").await;
+    visit.assert_shown("unknown", "log in as ada").await;
+
+    visit.browser.reload().await;
+    visit.browser.find("//*[.='You are bob.']").await;
+    visit.assert_shown("idle", "").await;
+
+    visit.press("Log out").await;
+    visit.log_in("ada").await;
+    visit.press("Try again").await;
+    visit.assert_shown("done", "the number 1").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
+    assert_eq!(visit.orders("bob").await, NOTHING);
+}
+
+#[tokio::test]
+async fn a_second_tab_finishes_the_order_of_a_closed_tab_before_it_sends_its_own() {
+    let visit = Visit::start().await;
+    let first_tab = visit.browser.tab().await;
+    let second_tab = visit.browser.open_tab(&visit.url).await;
+    visit.choose("coffee").await;
+
+    visit.browser.switch_to(&first_tab).await;
+    visit.order_in_doubt("tea").await;
+    visit.browser.close_tab().await;
+
+    visit.browser.switch_to(&second_tab).await;
+    visit.press("Order").await;
+    visit.assert_shown("blocked", "tea").await;
+    visit.press("Try again").await;
+    visit.assert_shown("done", "tea, with the number 1").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
+}
+
+#[tokio::test]
+async fn an_old_tab_does_not_remove_a_newer_request() {
+    let visit = Visit::start().await;
+    visit.order_in_doubt("tea").await;
+    let old_tab = visit.browser.tab().await;
+    visit.browser.open_tab(&visit.url).await;
+    visit.press("Try again").await;
+    visit.assert_shown("done", "tea").await;
+    visit.order_in_doubt("coffee").await;
+
+    visit.browser.switch_to(&old_tab).await;
+    visit.press("Try again").await;
+    visit.assert_shown("done", "tea").await;
+    visit.browser.reload().await;
+    visit.assert_shown("unknown", "coffee").await;
+    assert_eq!(visit.orders("ada").await, ["tea", "coffee"]);
+}
+
+#[tokio::test]
+async fn each_intended_order_is_made_once() {
+    let visit = Visit::start().await;
+    visit.choose("tea").await;
+    visit.browser.execute("order.click(); order.click()").await;
+    visit.assert_shown("done", "the number 1").await;
+    // The response of this double click has come between its two clicks.
+    visit.press("Order").await;
+    visit.assert_shown("done", "the number 1").await;
+
+    visit.order("tea").await;
+    visit.assert_shown("done", "the number 2").await;
+    visit.order("piano").await;
+    visit.assert_shown("failed", "declined").await;
+    visit.order("coffee").await;
+    visit.assert_shown("done", "the number 3").await;
+    assert_eq!(visit.orders("ada").await, ["tea", "tea", "coffee"]);
+}
+
+#[tokio::test]
+async fn the_caller_chooses_the_method() {
+    let visit = Visit::start().await;
+    let post = r#"send("POST", ORDERS_URL, { item: element("item").value })"#;
+    visit.edit(post, r#"send("DELETE", ORDERS_URL)"#).await;
+    visit.edit("${data.item}", "nothing").await;
+    visit.order("tea").await;
+    visit.assert_shown("failed", "405").await;
+    assert_eq!(visit.attempts()[0].method, "DELETE");
+}
+
+#[tokio::test]
+async fn a_redirect_to_a_login_page_is_no_success() {
+    let visit = Visit::start().await;
+    visit.plan([RedirectToLogin]);
+    visit.order("tea").await;
+    visit.assert_shown("unknown", "tea").await;
+    assert_eq!(visit.orders("ada").await, NOTHING);
+}
+
+#[tokio::test]
+async fn on_another_origin_a_workflow_that_accepts_and_then_declines_is_no_success() {
+    let visit = Visit::start().await;
+    let api = visit.gateway.listen().await;
+    let url = format!(r#"ORDERS_URL = "{api}/orders""#);
+    visit.edit(r#"ORDERS_URL = "/orders""#, &url).await;
+    visit.plan([Unfinished(202), Replay(402)]);
+    visit.order("coffee").await;
+    visit.assert_shown("accepted", "coffee").await;
+    visit.browser.reload().await;
+    visit.press("Try again").await;
+    visit.assert_shown("failed", "declined").await;
+
+    visit.plan([Lose]);
+    visit.order("tea").await;
+    visit.assert_shown("done", "the number 1").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
+}
+
+#[tokio::test]
+async fn nothing_is_sent_after_the_shortest_retention() {
+    const AN_HOUR_PASSES: &str = "const now = Date.now; Date.now = () => now() + 3_600_000;";
+    let visit = Visit::start().await;
+    visit.order_in_doubt("tea").await;
+    visit.browser.execute(AN_HOUR_PASSES).await;
+    visit.press("Try again").await;
+    visit.assert_shown("unknown", "check your orders").await;
+    assert_eq!(visit.attempts().len(), 2);
+
+    // This hour passes during the login.
+    let slow_login = format!("if (refresh) {{ {AN_HOUR_PASSES} }} return {{ user:");
+    visit.edit("return { user:", &slow_login).await;
+    visit.plan([ExpireToken]);
+    visit.press("Try again").await;
+    visit.assert_shown("unknown", "check your orders").await;
+    assert_eq!(visit.attempts().len(), 3);
+}
+
+#[tokio::test]
+async fn nothing_is_sent_if_the_storage_is_full() {
+    let visit = Visit::start().await;
+    let fill = "let text = '';
+        for (let size = 1 << 23; size > 0; size >>= 1) {
+            try { localStorage.filler = text + 'x'.repeat(size); text = localStorage.filler; } catch {}
+        }";
+    visit.browser.execute(fill).await;
+    visit.order("tea").await;
+    visit.assert_shown("error", "was not sent").await;
+    assert_eq!(visit.orders("ada").await, NOTHING);
+}
