@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::{database::query_failed, login::Customer, shop::Shop};
 
-/// Allows only our script and Stripe.js, and lets no other site show the page in a frame.
+/// Allows only our scripts and Stripe.js, and lets no other site show the page in a frame.
 const POLICY: &str = "script-src 'self' https://js.stripe.com https://*.js.stripe.com; \
     object-src 'none'; base-uri 'none'; frame-ancestors 'none'";
 
@@ -23,6 +23,19 @@ pub(crate) async fn html(_: Customer) -> impl IntoResponse {
 pub(crate) async fn script() -> impl IntoResponse {
     let script = include_str!("page/shop.js");
     ([(header::CONTENT_TYPE, "text/javascript")], script)
+}
+
+/// A copy of the module in the example `browser`.
+pub(crate) async fn idempotent_module() -> impl IntoResponse {
+    let script = include_str!("page/idempotent.js");
+    ([(header::CONTENT_TYPE, "text/javascript")], script)
+}
+
+/// The page asks for this before each attempt, so that it never sends an order as somebody else.
+pub(crate) async fn customer_id(customer: Customer) -> impl IntoResponse {
+    // A JavaScript number cannot hold each `i64`.
+    let id = Json(customer.id.to_string());
+    ([(header::CACHE_CONTROL, "no-store")], id)
 }
 
 #[derive(Serialize)]

@@ -1,9 +1,6 @@
 //! A customer clicks through the page, in a browser with a substitute for Stripe.js.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use axum::{
     Router,
@@ -14,6 +11,7 @@ use axum::{
     routing::{get, post},
 };
 use idempotent_tests::webdriver::{Browser, ENTER};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use crate::{
@@ -27,28 +25,27 @@ async fn a_customer_pays_with_3d_secure_and_by_debit() {
     let insert = sqlx::query("INSERT INTO products VALUES ('<b>bold</b>', 50, 1000)");
     insert.execute(&shop.pool).await.unwrap();
     let browser = Browser::start().await;
-    browser.open(&serve_gateway(&shop).await).await;
-    let field = |id| format!("//fieldset[not(@disabled)]//*[@id='{id}']");
-    let pay = async |id, method| {
-        let payment_method = shop.world.emulator.payment_method(method).await;
-        let keys = format!("{payment_method}{ENTER}");
-        browser.press(&format!("{}/input", field(id)), &keys).await;
-    };
-    let order = |text| format!("//li[starts-with(., 'Order {text}')]");
+    // The first checkout loses its response, and a rate limit rejects its retry. The second
+    // checkout gets a 408.
+    let faults = [
+        Fault::Lose(StatusCode::GATEWAY_TIMEOUT),
+        Fault::Reject(StatusCode::TOO_MANY_REQUESTS),
+        Fault::None,
+        Fault::Lose(StatusCode::REQUEST_TIMEOUT),
+    ];
+    browser.open(&serve_gateway(&shop, &faults).await).await;
 
     let first_item = browser.text("//select[@id='item']/option[1]").await;
     assert_eq!(first_item, "<b>bold</b>, €0.50");
-    browser.press(&field("item"), "tea").await;
-    browser.press(&field("name"), "Ada").await;
-    browser.press(&field("email"), "ada@example.com").await;
-    pay("card", Method::ThreeDSecure).await;
+    choose_tea(&browser).await;
+    pay(&browser, &shop, "card", Method::ThreeDSecure).await;
     // The first answer was lost, and the page has tried again with the same key.
     browser.find("//p[.='Your order has the number 1.']").await;
     browser.press("//li/button", ENTER).await;
     browser.find(&order("1: tea, €5.00, shipped")).await;
 
     browser.press(&field("type"), "SEPA").await;
-    pay("iban", Method::Debit).await;
+    pay(&browser, &shop, "iban", Method::Debit).await;
     browser.find("//p[.='Your order has the number 2.']").await;
     browser.find(&order("2: tea, €5.00, waiting")).await;
     shop.world.settle(&shop.intent(2).await).await;
@@ -60,14 +57,70 @@ async fn a_customer_pays_with_3d_secure_and_by_debit() {
     assert_eq!(states, [("shipped".to_owned(), 2)].into());
 }
 
-struct Gateway {
-    shop: Arc<Shop>,
-    checkouts: AtomicU32,
+#[tokio::test]
+async fn a_lost_response_a_401_and_a_reload_sell_once() {
+    let shop = Arc::new(Shop::start(PATIENT).await);
+    let browser = Browser::start().await;
+    let faults = [
+        Fault::Lose(StatusCode::GATEWAY_TIMEOUT),
+        Fault::Reject(StatusCode::UNAUTHORIZED),
+        Fault::Reject(StatusCode::UNAUTHORIZED),
+    ];
+    browser.open(&serve_gateway(&shop, &faults).await).await;
+    choose_tea(&browser).await;
+    pay(&browser, &shop, "card", Method::Card).await;
+    let doubt = "//p[.='We do not know yet whether you have bought tea.']";
+    browser.find(doubt).await;
+
+    browser.reload().await;
+    browser.find(doubt).await;
+    browser.find("//fieldset[@disabled]").await;
+    browser.press("//button[.='Try again']", ENTER).await;
+    browser.find("//p[.='Your order has the number 1.']").await;
+    browser.find(&field("buy")).await;
+
+    // This also checks that each shipped order has one payment, and that there is no other.
+    let states = shop.assert_books_balance().await;
+    assert_eq!(states, [("shipped".to_owned(), 1)].into());
 }
 
-/// Logs in as Ada, and replaces Stripe.js. It loses the answer to the first checkout, and its rate
-/// limit rejects the retry. The second checkout gets a 408 after it has reached the shop.
-async fn serve_gateway(shop: &Arc<Shop>) -> String {
+fn field(id: &str) -> String {
+    format!("//fieldset[not(@disabled)]//*[@id='{id}']")
+}
+
+fn order(text: &str) -> String {
+    format!("//li[starts-with(., 'Order {text}')]")
+}
+
+async fn choose_tea(browser: &Browser) {
+    browser.press(&field("item"), "tea").await;
+    browser.press(&field("name"), "Ada").await;
+    browser.press(&field("email"), "ada@example.com").await;
+}
+
+async fn pay(browser: &Browser, shop: &Shop, id: &str, method: Method) {
+    let payment_method = shop.world.emulator.payment_method(method).await;
+    let keys = format!("{payment_method}{ENTER}");
+    browser.press(&format!("{}/input", field(id)), &keys).await;
+}
+
+/// What happens to one attempt of a checkout.
+#[derive(Clone, Copy)]
+enum Fault {
+    None,
+    /// The shop does not get the request.
+    Reject(StatusCode),
+    /// The shop gets the request, and this status replaces its response.
+    Lose(StatusCode),
+}
+
+struct Gateway {
+    shop: Arc<Shop>,
+    faults: Mutex<VecDeque<Fault>>,
+}
+
+/// Logs in as Ada, replaces Stripe.js, and gives the first attempts these faults.
+async fn serve_gateway(shop: &Arc<Shop>, faults: &[Fault]) -> String {
     let script = || async {
         let script = include_str!("stripe.js");
         ([(header::CONTENT_TYPE, "text/javascript")], script)
@@ -85,7 +138,7 @@ async fn serve_gateway(shop: &Arc<Shop>) -> String {
         }))
         .with_state(Arc::new(Gateway {
             shop: Arc::clone(shop),
-            checkouts: AtomicU32::new(0),
+            faults: Mutex::new(faults.iter().copied().collect()),
         }));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -100,19 +153,19 @@ async fn forward(
     headers: HeaderMap,
     body: String,
 ) -> Response {
-    let is_checkout = method == http::Method::POST;
-    let checkout = is_checkout.then(|| gateway.checkouts.fetch_add(1, Ordering::Relaxed));
-    if checkout == Some(1) {
-        return StatusCode::TOO_MANY_REQUESTS.into_response();
+    let fault = match method {
+        http::Method::POST => gateway.faults.lock().pop_front(),
+        _ => None,
+    };
+    if let Some(Fault::Reject(status)) = fault {
+        return status.into_response();
     }
     let shop = &gateway.shop;
     let request = shop.client.request(method, shop.url(uri.path()));
     let request = request.headers(headers).basic_auth("ada", Some(PASSWORD));
     let response = request.body(body).send().await.unwrap();
-    match checkout {
-        Some(0) => return StatusCode::GATEWAY_TIMEOUT.into_response(),
-        Some(3) => return StatusCode::REQUEST_TIMEOUT.into_response(),
-        _ => {}
+    if let Some(Fault::Lose(status)) = fault {
+        return status.into_response();
     }
     let (status, mut headers) = (response.status(), response.headers().clone());
     headers.remove(header::CONTENT_LENGTH);

@@ -1,6 +1,9 @@
 // Card numbers and IBANs go only to Stripe. Data enters the page only as text, never as HTML.
 
+import { operation } from "./idempotent.js";
+
 const POLL_INTERVAL_MS = 2000;
+const READ_TIMEOUT_MS = 10_000;
 const STATES = {
   pending: "waiting for the payment",
   authenticating: "waiting for your bank",
@@ -16,10 +19,14 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const euros = (cents) => `€${(cents / 100).toFixed(2)}`;
 
 async function get(path) {
-  const response = await fetch(path);
+  const response = await fetch(path, { signal: AbortSignal.timeout(READ_TIMEOUT_MS) });
   if (!response.ok) throw new Error(`The shop answered ${response.status}.`);
   return response.json();
 }
+
+// The browser sends the password by itself, and somebody else may have logged in since.
+const credentials = async () => ({ user: await get("/customer") });
+const checkout = operation("checkout", await get("/customer"), credentials);
 
 const catalog = await get("/catalog");
 for (const { item, cents } of catalog.products) {
@@ -38,14 +45,11 @@ element("type").onchange = ({ target }) => {
   element("debit").hidden = target.value === "card";
 };
 
-element("checkout").onsubmit = async (event) => {
+element("checkout").onsubmit = (event) => {
   event.preventDefault();
-  element("fields").disabled = true;
-  say("");
-  await buy().catch((error) => say(error.message));
-  element("fields").disabled = false;
+  perform(buy);
 };
-element("fields").disabled = false;
+perform(async () => checkout.kept());
 
 async function buy() {
   const type = element("type").value;
@@ -53,25 +57,43 @@ async function buy() {
   const created = await stripe.createPaymentMethod({ type, [type]: inputs[type], billing_details });
   if (created.error) throw created.error;
 
+  // This form stays in `localStorage` for a while. It has Stripe's id, and no card number.
   const form = { item: element("item").value, payment_method: created.paymentMethod.id, payment_type: type };
-  const response = await checkout(form);
-  const { id, state } = await response.json().catch(() => ({}));
-  if (id) say(`Your order has the number ${id}.`);
-  else say(state === "unavailable" ? "This item is sold out." : `The shop answered ${response.status}.`);
+  return checkout.send("POST", "/orders", form);
 }
 
-// An error is not the end of a purchase, and a new key would buy again. So each attempt has the
-// same key.
-async function checkout(form) {
-  const headers = { "Content-Type": "application/json", "Idempotency-Key": crypto.randomUUID() };
-  for (let backoff = 1000, isRetry = false; ; backoff = Math.min(2 * backoff, 30000), isRetry = true) {
-    const response = await fetch("/orders", { method: "POST", headers, body: JSON.stringify(form) }).catch(() => null);
-    // The purchase goes on after a 408. A proxy can reject a retry although the first attempt has bought.
-    const isOpen = (status) => status >= 500 || [408, 409].includes(status) || (isRetry && status === 429);
-    if (response && !isOpen(response.status)) return response;
-    say("We are working on your order. Please do not order again.");
-    await sleep(backoff);
-  }
+async function perform(action) {
+  element("fields").disabled = true;
+  element("choice").hidden = true;
+  say("We are working on your order. Please do not order again.");
+  // An action throws only if it has sent nothing.
+  await action().then(show, (error) => {
+    say(error.message);
+    element("fields").disabled = false;
+  });
+}
+
+function show(result) {
+  // An accepted order can wait for days. The list shows it, so the form is free again.
+  if (result?.state === "accepted") result.discard();
+  const isInDoubt = result?.state === "unknown" || result?.state === "blocked";
+  say(result ? describe(result) : "");
+  element("fields").disabled = isInDoubt;
+  element("choice").hidden = !isInDoubt;
+  element("retry").hidden = !result?.retry;
+  element("retry").onclick = () => perform(result.retry);
+  element("discard").onclick = () => {
+    result.discard();
+    show(null);
+  };
+}
+
+function describe({ state, data, reply }) {
+  const doubt = `We do not know yet whether you have bought ${data.item}.`;
+  if (state === "unknown") return doubt;
+  if (state === "blocked") return `Your new order was not sent. ${doubt}`;
+  if (reply.body.id) return `Your order has the number ${reply.body.id}.`;
+  return reply.body.state === "unavailable" ? "This item is sold out." : `The shop answered ${reply.status}.`;
 }
 
 // The workflow learns the result from Stripe, not from this page.
