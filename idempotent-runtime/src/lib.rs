@@ -69,7 +69,7 @@
 //! | no key | the handler runs. With the option `required`, the request gets a 400 |
 //!
 //! The [options of the attribute](macro@idempotent#options) and the [`Settings`] change these defaults.
-//! Each [error](guide::errors) tells the client whether to retry.
+//! The client must [keep its key](guide::clients), also after an [error](guide::errors).
 //!
 //! # Limits
 //!

@@ -53,6 +53,10 @@ pub mod guarantees {}
 pub mod errors {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("clients.md")]
+pub mod clients {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("settings.md")]
 pub mod settings {}
 
