@@ -8,7 +8,7 @@ mod tests;
 
 use std::time::Duration;
 
-use axum::{BoxError, Extension, Json, Router, extract::State, http::StatusCode, routing::post};
+use axum::{BoxError, Json, Router, extract::State, http::StatusCode, routing::post};
 use diesel::{Insertable, Queryable, sql_types::Text};
 use diesel_async::{
     AsyncConnection as _, AsyncPgConnection, RunQueryDsl as _,
@@ -99,7 +99,6 @@ async fn app(url: &str) -> Result<(Router, IdempotencyRuntime), BoxError> {
         .build()?;
     let app = Router::new()
         .route("/orders", post(create_order))
-        .layer(Extension(runtime.clone()))
         .with_state(pool);
     Ok((app, runtime))
 }
@@ -110,6 +109,8 @@ async fn main() -> Result<(), BoxError> {
     let url = std::env::var("DATABASE_URL")
         .map_err(|_| "set `DATABASE_URL` to the URL of an empty PostgreSQL database")?;
     let (app, runtime) = app(&url).await?;
+    runtime.install()?;
+
     let listener = TcpListener::bind("127.0.0.1:3000").await?;
     tracing::info!(
         r#"send this twice: curl -i http://127.0.0.1:3000/orders -H 'Idempotency-Key: "order-1"' --json '{{"item":"tea"}}'"#

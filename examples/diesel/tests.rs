@@ -1,5 +1,6 @@
 //! The shop, on a real PostgreSQL server.
 
+use axum::{Extension, Router};
 use idempotent_runtime::{
     sqlx,
     testing::{assert_atomic, assert_idempotent},
@@ -13,6 +14,12 @@ use crate::app;
 
 const TEA: &str = r#"{"item":"tea"}"#;
 
+/// Each test has a runtime of its own.
+async fn start(database: &PostgresDatabase) -> Router {
+    let (app, runtime) = app(database.url()).await.unwrap();
+    app.layer(Extension(runtime))
+}
+
 async fn ordered_items(database: &PostgresDatabase) -> Vec<String> {
     let items = sqlx::query_scalar("SELECT item FROM orders");
     items.fetch_all(&database.pool(1)).await.unwrap()
@@ -22,7 +29,7 @@ async fn ordered_items(database: &PostgresDatabase) -> Vec<String> {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_create_one_order() {
     let database = PostgresDatabase::new().await;
-    let (app, _) = app(database.url()).await.unwrap();
+    let app = start(&database).await;
     assert_idempotent(app.clone(), keyed("/orders", "k", TEA)).await;
     let retry = send(&app, keyed("/orders", "k", TEA)).await;
     assert_eq!(retry.text(), r#"{"id":1,"item":"tea"}"#);
@@ -33,7 +40,7 @@ async fn duplicates_create_one_order() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_order_commits_together_with_its_response() {
     let database = PostgresDatabase::new().await;
-    let (app, _) = app(database.url()).await.unwrap();
+    let app = start(&database).await;
     let response = assert_atomic(database.url(), app, keyed("/orders", "k", TEA)).await;
     assert_eq!(response.status(), 201);
 }
@@ -42,7 +49,7 @@ async fn an_order_commits_together_with_its_response() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_request_that_has_lost_its_claim_writes_nothing() {
     let database = PostgresDatabase::new().await;
-    let (app, _) = app(database.url()).await.unwrap();
+    let app = start(&database).await;
     steal_claims_on_insert(&database, "orders").await;
     let failed = send(&app, keyed("/orders", "k", TEA)).await;
     failed.assert_fresh(500);

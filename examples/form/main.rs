@@ -166,7 +166,6 @@ async fn app(
         .route("/", get(show_form))
         .route("/documents", save.get(show_documents))
         .layer(DefaultBodyLimit::max(MAX_UPLOAD_BYTES))
-        .layer(Extension(runtime.clone()))
         // This stands for your authentication, with its protection against cross-site requests.
         .layer(Extension(User { id: 1 }))
         .with_state(pool);
@@ -178,6 +177,8 @@ async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt::init();
     let pool = SqlitePool::connect("sqlite://form.db?mode=rwc").await?;
     let (app, runtime) = app(pool, Settings::default()).await?;
+    runtime.install()?;
+
     let listener = TcpListener::bind("127.0.0.1:3000").await?;
     tracing::info!("open http://127.0.0.1:3000");
     let signal = shutdown_signal()?;

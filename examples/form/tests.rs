@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use axum::{Router, body::Body, extract::Request};
+use axum::{Extension, Router, body::Body, extract::Request};
 use idempotent_runtime::Settings;
 use idempotent_tests::{
     http::{Reply, send},
@@ -18,7 +18,13 @@ use uuid::Uuid;
 use crate::{CHANGED_PAGE, MAX_UPLOAD_BYTES, RELOAD_PAGE, app};
 
 async fn start(database: &SqliteFile) -> Router {
-    app(database.pool(), Settings::default()).await.unwrap().0
+    start_with(database.pool(), Settings::default()).await
+}
+
+/// Each test has a runtime of its own.
+async fn start_with(pool: SqlitePool, settings: Settings) -> Router {
+    let (app, runtime) = app(pool, settings).await.unwrap();
+    app.layer(Extension(runtime))
 }
 
 /// Opens the form, and returns its id.
@@ -109,7 +115,7 @@ async fn a_slow_double_click_asks_for_a_reload() {
     let inserted = Arc::new(Barrier::new(2));
     let pool = pool_that_waits_after_an_insert(&database, Arc::clone(&inserted));
     let settings = Settings::default().wait(Duration::ZERO);
-    let (app, _) = app(pool, settings).await.unwrap();
+    let app = start_with(pool, settings).await;
     let id = open_form(&app).await;
     let mut clicks = JoinSet::new();
     for _ in 0..2 {
@@ -129,7 +135,7 @@ async fn a_slow_double_click_asks_for_a_reload() {
 async fn an_outage_of_the_store_asks_for_a_reload() {
     let database = SqliteFile::new();
     let pool = database.pool();
-    let (app, _) = app(pool.clone(), Settings::default()).await.unwrap();
+    let app = start_with(pool.clone(), Settings::default()).await;
     let id = open_form(&app).await;
     pool.close().await;
     assert_page(&submit(&app, &id, "CV", "one").await, 503, RELOAD_PAGE);

@@ -10,7 +10,8 @@ mod database;
 use std::{env, io, time::Duration};
 
 use axum::{
-    Extension, Router,
+    Router,
+    extract::State,
     http::StatusCode,
     routing::{get, post},
 };
@@ -67,6 +68,7 @@ async fn serve(pool: PgPool) -> Result<(), BoxError> {
         // This fails if the migrations are missing.
         .store(PostgresStore::new(pool.clone(), NAMESPACE).await?)
         .build()?;
+    runtime.install()?;
 
     println!("Listening on http://{}", listener.local_addr()?);
     let app = router(pool, runtime.clone());
@@ -82,15 +84,14 @@ fn router(pool: PgPool, runtime: IdempotencyRuntime) -> Router {
     Router::new()
         .route("/orders", post(orders::create))
         .route("/orders/{id}", get(orders::show))
-        .route("/ready", get(ready))
+        .route("/ready", get(ready).with_state(runtime))
         .nest_service("/admin", admin.into_router())
-        .layer(Extension(runtime))
         .with_state(pool)
 }
 
 /// The readiness check. It may depend on the store only because every route needs this database.
 /// Do not use it for liveness: a restart does not repair the database.
-async fn ready(Extension(runtime): Extension<IdempotencyRuntime>) -> StatusCode {
+async fn ready(State(runtime): State<IdempotencyRuntime>) -> StatusCode {
     if runtime.health().await.is_guarded() {
         StatusCode::OK
     } else {

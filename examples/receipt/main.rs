@@ -23,7 +23,7 @@ mod tests;
 use std::{env, net::Ipv4Addr, time::Duration};
 
 use axum::{
-    BoxError, Extension, Json, Router,
+    BoxError, Json, Router,
     extract::{FromRequestParts, State},
     http::{StatusCode, header::AUTHORIZATION, request::Parts},
     response::{IntoResponse, Response},
@@ -140,10 +140,9 @@ async fn set_up_database(pool: &MySqlPool) -> sqlx::Result<()> {
     Ok(())
 }
 
-fn app(pool: MySqlPool, runtime: IdempotencyRuntime) -> Router {
+fn app(pool: MySqlPool) -> Router {
     Router::new()
         .route("/transfers", post(create_transfer))
-        .layer(Extension(runtime))
         .with_state(pool)
 }
 
@@ -162,11 +161,12 @@ async fn main() -> Result<(), BoxError> {
     let runtime = IdempotencyRuntime::builder(Caller::subject())
         .store(store)
         .build()?;
+    runtime.install()?;
+
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 3000)).await?;
     tracing::info!("listening on {}", listener.local_addr()?);
-    let app = app(pool, runtime.clone());
     let signal = shutdown_signal()?;
-    let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
+    let server = axum::serve(listener, app(pool)).with_graceful_shutdown(signal.clone());
     let limit = Duration::from_secs(25);
     Ok(runtime.serve(server, signal, limit).await?)
 }

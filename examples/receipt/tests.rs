@@ -1,5 +1,6 @@
 //! Each test has a database of its own on MariaDB, and a Redis server of its own.
 
+use axum::Extension;
 use axum::extract::Request;
 use futures_util::future::join_all;
 use idempotent_runtime::{
@@ -41,7 +42,7 @@ impl Service {
         let builder = IdempotencyRuntime::builder(Caller::subject());
         let runtime = builder.store(store).build().unwrap();
         Self {
-            app: app(pool.clone(), runtime.clone()),
+            app: app(pool.clone()).layer(Extension(runtime.clone())),
             pool,
             runtime,
             redis,
@@ -52,7 +53,7 @@ impl Service {
     /// A replica that shares the database with the others, but not the store.
     fn isolated_replica(&self) -> Router {
         let runtime = IdempotencyRuntime::in_memory(Caller::subject());
-        app(self.pool.clone(), runtime)
+        app(self.pool.clone()).layer(Extension(runtime))
     }
 
     /// Sends a transfer as Ada.

@@ -68,9 +68,8 @@ async fn main() -> Result<(), BoxError> {
     let runtime = IdempotencyRuntime::builder(Caller::subject())
         .store(store)
         .build()?;
-    let app = Router::new()
-        .route("/orders", post(create_order))
-        .layer(Extension(runtime));
+    runtime.install()?;
+    let app = Router::new().route("/orders", post(create_order));
 
     order_tea(&app, User { id: 1 }).await?;
     order_tea(&app, User { id: 1 }).await?; // a retry

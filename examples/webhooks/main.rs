@@ -69,6 +69,8 @@ fn webhooks() -> Result<Router, BoxError> {
         .route("/standard", standard))
 }
 
+/// The checkout needs another protocol than the webhooks, so this service has two runtimes. `install`
+/// sets only one, so each router gets its runtime as an `Extension`.
 fn app(webhooks: Router) -> Result<(Router, [IdempotencyRuntime; 2]), BoxError> {
     // Everybody who can reach the port is one caller. The records are in memory: a real service
     // needs a store that survives a restart.

@@ -15,7 +15,7 @@ mod tests;
 use std::{io, time::Duration};
 
 use axum::{
-    Extension, Router,
+    Router,
     body::{Body, to_bytes},
     http::{Request, StatusCode},
     routing::post,
@@ -47,6 +47,7 @@ async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let api = FakeApi::default();
     let (app, runtime) = build_app(api.clone()).await?;
+    runtime.install()?;
 
     println!("Order 1: the provider's reply is lost");
     api.set_faults("/charges", [Fault::LoseReply]).await;
@@ -90,7 +91,6 @@ async fn build_app(api: FakeApi) -> Result<(Router, IdempotencyRuntime), BoxErro
         .build()?;
     let app = Router::new()
         .route("/orders/{id}/payment", post(checkout::pay))
-        .layer(Extension(runtime.clone()))
         .with_state(pool);
     Ok((app, runtime))
 }

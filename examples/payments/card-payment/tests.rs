@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, iter::repeat_n, time::Duration};
 
-use axum::http::StatusCode;
+use axum::{Extension, http::StatusCode};
 use idempotent_runtime::{
     BoxError, Caller, IdempotencyRuntime, MemoryStore,
     operator::{Decision, JournalFilter, OpenJournal},
@@ -245,7 +245,8 @@ async fn a_cancel_of_a_charge_in_doubt_refunds_after_the_decision() {
 #[tokio::test]
 async fn two_tabs_pay_an_order_once_also_after_a_declined_card() {
     let api = api_with(&[("/charges", &[DECLINE])]).await;
-    let (app, _runtime) = build_app(api.clone()).await.unwrap();
+    let (app, runtime) = build_app(api.clone()).await.unwrap();
+    let app = app.layer(Extension(runtime));
     let pay = async |order, key| send_payment(&app, order, key).await.unwrap().0.as_u16();
 
     assert_eq!(pay(3, "unknown-order").await, 404);

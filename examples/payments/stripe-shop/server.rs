@@ -3,8 +3,8 @@
 use std::{net::SocketAddr, time::Duration};
 
 use axum::{
-    Extension, Router,
-    routing::{MethodRouter, get, post},
+    Router,
+    routing::{get, post},
 };
 use idempotent_runtime::{
     BoxError, Caller, IdempotencyRuntime, PostgresStore, admin::Admin, shutdown_signal,
@@ -26,7 +26,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) async fn serve() -> Result<(), BoxError> {
     let shop = config::shop().await?;
-    let webhook = webhook::route(&config::required("STRIPE_WEBHOOK_SECRET")?)?;
+    let webhook_secret = webhook::secret(&config::required("STRIPE_WEBHOOK_SECRET")?)?;
     let listener = TcpListener::bind(config::required("LISTEN")?).await?;
     let signal = shutdown_signal()?;
 
@@ -39,11 +39,12 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
         .workflow::<Purchase>(shop.clone())
         .workflow::<PartialRefund>(shop.clone())
         .build()?;
+    runtime.install()?;
     let (stop_relay, relay_stopped) = oneshot::channel::<()>();
     let relay = tokio::spawn(events::relay(&shop).await?.run(relay_stopped));
 
     println!("Listening on http://{}", listener.local_addr()?);
-    let app = router(shop, runtime.clone(), webhook);
+    let app = router(shop, runtime.clone(), webhook_secret);
     let app = app.into_make_service_with_connect_info::<SocketAddr>();
     let server = axum::serve(listener, app).with_graceful_shutdown(signal.clone());
     // A waiting order does not delay the shutdown. Another replica makes its next check.
@@ -54,7 +55,7 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
     Ok(result?)
 }
 
-fn router(shop: Shop, runtime: IdempotencyRuntime, webhook: MethodRouter<Shop>) -> Router {
+fn router(shop: Shop, runtime: IdempotencyRuntime, webhook_secret: webhook::Secret) -> Router {
     let accounts = shop.pool.clone();
     let admin = Admin::new(runtime.clone(), move |request| {
         login::operator(accounts.clone(), request)
@@ -69,8 +70,7 @@ fn router(shop: Shop, runtime: IdempotencyRuntime, webhook: MethodRouter<Shop>) 
         .route("/orders/{id}", get(status::show))
         .route("/orders/{id}/client-secret", get(status::client_secret))
         .route("/orders/{id}/refunds", post(partial_refund::refund))
-        .route("/stripe/webhook", webhook)
+        .route("/stripe/webhook", webhook::route(webhook_secret, runtime))
         .nest_service("/admin", admin.into_router())
-        .layer(Extension(runtime))
         .with_state(shop)
 }

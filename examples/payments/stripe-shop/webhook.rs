@@ -4,7 +4,6 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::{
-    Extension,
     body::Bytes,
     extract::State,
     http::{HeaderMap, StatusCode},
@@ -20,19 +19,22 @@ use crate::shop::Shop;
 /// How far the signed time may be from the current time.
 const MAX_SIGNATURE_AGE: Duration = Duration::from_mins(5);
 
-type Secret = Hmac<Sha256>;
+pub(crate) type Secret = Hmac<Sha256>;
 
-/// `secret` is the signing secret of the endpoint.
-pub(crate) fn route(secret: &str) -> Result<MethodRouter<Shop>, BoxError> {
-    if secret.strip_prefix("whsec_").is_none_or(str::is_empty) {
+/// `text` is the signing secret of the endpoint.
+pub(crate) fn secret(text: &str) -> Result<Secret, BoxError> {
+    if text.strip_prefix("whsec_").is_none_or(str::is_empty) {
         return Err("set STRIPE_WEBHOOK_SECRET to the secret that begins with `whsec_`".into());
     }
-    Ok(post(wake).with_state(Secret::new_from_slice(secret.as_bytes())?))
+    Ok(Secret::new_from_slice(text.as_bytes())?)
+}
+
+pub(crate) fn route(secret: Secret, runtime: IdempotencyRuntime) -> MethodRouter<Shop> {
+    post(wake).with_state((secret, runtime))
 }
 
 async fn wake(
-    State(secret): State<Secret>,
-    Extension(runtime): Extension<IdempotencyRuntime>,
+    State((secret, runtime)): State<(Secret, IdempotencyRuntime)>,
     headers: HeaderMap,
     body: Bytes,
 ) -> StatusCode {
