@@ -62,7 +62,7 @@
 //! | situation | result |
 //! |---|---|
 //! | a retry after a 2xx | gets a replay for 24 hours: the same status, body and headers such as `Location`, but no `Set-Cookie`. Above 1 MiB, it gets a final 409, which says that the request has taken effect |
-//! | a retry after any other response, or after an `Err(String)`, which Axum sends as a 200 | runs the handler again, so do not return an error after a write |
+//! | a retry after any other response, or after the `Err(String)` of a handler that declares a `Result`, which Axum sends as a 200 | runs the handler again, so do not return an error after a write |
 //! | a duplicate while the first request runs | waits for the first response, or gets a 409 after five seconds |
 //! | the same key with a different payload, compared byte for byte | gets a 422 |
 //! | the client disconnects | a handler that is running continues to its end |
@@ -120,7 +120,7 @@
 //! # Write exactly once
 //!
 //! With the option [`transaction`](guide::transactions), the key, your writes and the response commit
-//! together. The store must be in the same database as your tables.
+//! together. Only writes through `tx` count. The store must be in the same database as your tables.
 //!
 #![cfg_attr(feature = "postgres", doc = "```")]
 #![cfg_attr(not(feature = "postgres"), doc = "```ignore")]

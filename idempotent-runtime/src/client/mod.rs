@@ -8,6 +8,8 @@
 //! response with a 502. The client retries, and gets the replay:
 //!
 //! ```
+//! use std::time::Duration;
+//!
 //! use idempotent_runtime::client::{ResponseExt, Retry};
 //! use reqwest::{StatusCode, redirect::Policy};
 //! use reqwest_middleware::ClientBuilder;
@@ -42,9 +44,12 @@
 //! # let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
 //! # let url = format!("http://{}/orders", listener.local_addr()?);
 //! # tokio::spawn(async { axum::serve(listener, app).await });
-//! // Following a redirect could turn the POST into a GET, whose 200 would look like a success.
 //! let http = reqwest::Client::builder()
+//!     // Following a redirect could turn the POST into a GET, whose 200 would look like a success.
 //!     .redirect(Policy::limited(0))
+//!     // Without these pings, all attempts would use an HTTP/2 connection whose server hangs.
+//!     .http2_keep_alive_interval(Duration::from_secs(10))
+//!     .http2_keep_alive_timeout(Duration::from_secs(10))
 //!     .build()?;
 //! let client = ClientBuilder::new(http).with(Retry::new()).build();
 //! let response = client.post(url).body("tea").send().await?;
@@ -58,7 +63,8 @@
 //! ```
 //!
 //! Add `reqwest` 0.13 and `reqwest-middleware` 0.5 to your `Cargo.toml`, with the features that you
-//! need: TLS (`rustls` or `native-tls`), `json`. This crate chooses none of them.
+//! need: TLS (`rustls` or `native-tls`), `json`, and `http2` for the two settings above. This crate
+//! chooses none of them.
 //!
 //! # The key
 //!

@@ -31,7 +31,8 @@ pub(super) const MAX_NAME_LENGTH: usize = 255;
 /// `Deserialize`.
 pub trait Event: Send + 'static {
     /// The name of this event type. With RabbitMQ it is also the routing key, and with NATS the
-    /// end of the subject.
+    /// end of the subject. It must be unique: if two types share a name, an event can silently reach
+    /// the handler of the other type.
     const TYPE: &'static str;
 
     /// The business fact that the event reports, such as `order-17-placed`. Set this if several

@@ -181,6 +181,7 @@ settings! {
 
         /// How long a claim stays valid after its process has died. After this time a retry can run
         /// the handler. While a handler runs, its claim is renewed after each third of this time.
+        /// On a slow PostgreSQL, a lease of 6 s or less can run a plain handler twice.
         /// A handler that has run for ten times this time is logged with a warning.
         /// A [`MemoryStore`](crate::MemoryStore) needs no lease, because its claims disappear
         /// together with the process. Unless you choose a value here, a handler with the option

@@ -52,6 +52,10 @@ async fn mark_paid(mut tx: Tx<Sqlite>, event: Event) -> Result<(), StatusCode> {
         tracing::info!(event.id, "ignored a payment without an order id");
         return Ok(());
     };
+    let order: i64 = order.parse().map_err(|error| {
+        tracing::error!(event.id, %error, "the order id is not a number: check the checkout");
+        StatusCode::SERVICE_UNAVAILABLE
+    })?;
     let failed = |error: sqlx::Error| {
         tracing::warn!(order, %error, "the provider must resend this event");
         StatusCode::SERVICE_UNAVAILABLE
@@ -195,6 +199,15 @@ async fn events_with_other_kinds_of_object_are_ignored() {
 #[tokio::test]
 async fn an_unreadable_payment_is_sent_again() {
     assert_pays_no_order(503, |event| event["data"]["object"] = json!({})).await;
+}
+
+/// SQLite would take this string for the number 1.
+#[tokio::test]
+async fn an_order_id_that_is_no_integer_pays_no_order() {
+    assert_pays_no_order(503, |event| {
+        event["data"]["object"]["metadata"]["shop_order"] = "1.0".into();
+    })
+    .await;
 }
 
 #[tokio::test]
