@@ -146,6 +146,22 @@ fn each_relative_link_leads_to_a_file_and_its_heading() {
 }
 
 #[test]
+fn each_test_that_the_architecture_names_is_in_its_file() {
+    let page = Page::read(&workspace().join("ARCHITECTURE.md"));
+    let mut tests = 0;
+    for link in page.text.split("[`") {
+        let Some((name, rest)) = link.split_once("`](tests/tests/") else {
+            continue;
+        };
+        let (file, _) = rest.split_once(')').expect("the end of the link");
+        let code = fs::read_to_string(workspace().join("tests/tests").join(file)).expect("a file");
+        assert!(code.contains(&format!("fn {name}")), "{file}: {name}");
+        tests += 1;
+    }
+    assert!(tests > 10, "only {tests} tests found");
+}
+
+#[test]
 fn no_example_has_lines_that_only_rustdoc_hides() {
     for page in pages(&workspace()) {
         let hidden = page
