@@ -3,7 +3,8 @@
 let session;
 
 // The user and the token come from the same response, so they always belong together. If your API
-// takes a cookie instead of a token, ask the server each time: another tab can replace the cookie.
+// takes a cookie instead of a token, another tab can replace the cookie at any time. Then also send
+// the user's id in a header, and let the server answer 401 if it differs.
 export async function credentials({ refresh }) {
   if (refresh || !session) {
     const response = await fetch("/session", { signal: AbortSignal.timeout(10_000) });

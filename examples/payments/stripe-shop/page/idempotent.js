@@ -5,7 +5,7 @@
 // - The server must identify its callers by a subject, such as the user's id. If it identifies them
 //   by their token, a refreshed token is a new caller.
 // - The body of an unfinished request stays in `localStorage`. So do not send passwords or card
-//   numbers with this module.
+//   numbers with this module. And do not clear that storage at a logout, or the key is lost.
 // - The page needs HTTPS or localhost.
 // - For another origin, CORS must allow `Idempotency-Key`, and must expose `X-Idempotent-Replay`,
 //   `X-Idempotent-Unfinished` and `Retry-After`.
@@ -31,14 +31,22 @@ const MAX_BACKOFF_MS = 5000;
  * @property {any} data The data of the request. Show this, because the form may have changed.
  * @property {Reply} [reply] The response to the last attempt, if it had one.
  * @property {() => Promise<Result>} [retry] Sends a kept request again, with its key. It is missing
- *   if the request is too old for a safe retry.
+ *   if the request is too old for a safe retry, or if another tab has finished or discarded it.
  * @property {() => void} [discard] Forgets a kept request. A request is kept until it is "done" or
  *   "failed", or until you call this. Call it only if the user can see what became of the request.
  */
 
 /** @typedef {{ status: number, headers: Headers, body?: any }} Reply */
 
-/** @typedef {{ method: string, url: string, body?: string, key: string, time: number }} Kept */
+/**
+ * @typedef {object} Kept A request in `localStorage`.
+ * @property {string} method
+ * @property {string} url
+ * @property {string} [body]
+ * @property {string} key
+ * @property {number} time When `send` was called, in milliseconds since 1970.
+ * @property {boolean} isResent True once any tab has called `retry`.
+ */
 
 /**
  * Returns whoever is logged in now, and the headers that prove it. Returns no `user` if nobody is.
@@ -61,6 +69,16 @@ export function operation(name, user, credentials) {
   const slot = `idempotent:${name}:${user}`;
   /** @returns {Kept | null} */
   const load = () => JSON.parse(localStorage.getItem(slot) ?? "null");
+  /** @param {Kept} request */
+  const save = (request) => localStorage.setItem(slot, JSON.stringify(request));
+  /**
+   * Another tab may have finished or discarded this request, and may have stored a newer one.
+   *
+   * @param {Kept} request
+   */
+  const isKept = (request) => load()?.key === request.key;
+  /** @param {Kept} request */
+  const maySend = (request) => isKept(request) && Math.abs(Date.now() - request.time) < MAX_AGE_MS;
 
   /**
    * Returns the "unknown" result of a kept request, or null. Call this when the page loads.
@@ -87,24 +105,33 @@ export function operation(name, user, credentials) {
     // Another page may retry this request, and the key is valid only for the same URL.
     const url = new URL(path, document.baseURI).href;
     const body = JSON.stringify(data);
-    const request = { method, url, body, key: crypto.randomUUID(), time: Date.now() };
-    localStorage.setItem(slot, JSON.stringify(request));
-    return run(request, { isInDoubt: false });
+    const key = crypto.randomUUID();
+    const request = { method, url, body, key, time: Date.now(), isResent: false };
+    save(request);
+    return run(request);
+  }
+
+  /** @param {Kept} request */
+  async function resend(request) {
+    if (isKept(request)) save({ ...request, isResent: true });
+    return run(request);
   }
 
   /**
    * @param {Kept} request
-   * @param {{ isInDoubt: boolean }} history Whether an earlier attempt may have taken effect.
    * @returns {Promise<Result>}
    */
-  async function run(request, { isInDoubt }) {
+  async function run(request) {
     const deadline = Date.now() + DEADLINE_MS;
     let backoff = MIN_BACKOFF_MS;
+    let isInDoubt = false;
     /** @type {Reply | undefined} */
     let reply;
-    while (!isTooOld(request)) {
+    while (maySend(request)) {
       const previousStatus = reply?.status;
       reply = await attempt(request, { refresh: previousStatus === 401 }).catch(noReply);
+      // An attempt of an earlier page, or of another tab, may have taken effect.
+      isInDoubt ||= !isKept(request) || load()?.isResent === true;
       const next = reply ? classify(reply, isInDoubt) : "retry";
       if (next === "done" || next === "failed") {
         remove(request);
@@ -133,7 +160,7 @@ export function operation(name, user, credentials) {
     // The server has separate keys for each user, so it would do the work again for another one.
     if (String(login.user) !== String(user)) return { status: 401, headers: new Headers() };
     // `credentials` may have waited a long time for the user to log in.
-    if (isTooOld(request)) return undefined;
+    if (!maySend(request)) return undefined;
 
     const { method, url, body, key } = request;
     const response = await fetch(url, {
@@ -158,14 +185,13 @@ export function operation(name, user, credentials) {
    * @returns {Result}
    */
   function unfinished(state, request, reply) {
-    const retry = isTooOld(request) ? undefined : () => run(request, { isInDoubt: true });
+    const retry = maySend(request) ? () => resend(request) : undefined;
     return { state, data: dataOf(request), reply, retry, discard: () => remove(request) };
   }
 
   /** @param {Kept} request */
   function remove(request) {
-    // Another tab may have finished this request, and stored a newer one.
-    if (load()?.key === request.key) localStorage.removeItem(slot);
+    if (isKept(request)) localStorage.removeItem(slot);
   }
 
   return { kept, send };
@@ -175,14 +201,15 @@ export function operation(name, user, credentials) {
  * Decides what follows a response. "retry-once" stops if the next response has the same status.
  *
  * @param {Reply} reply
- * @param {boolean} isInDoubt Whether an earlier attempt may have taken effect.
+ * @param {boolean} isInDoubt Whether another attempt may have taken effect.
  * @returns {"done" | "failed" | "accepted" | "retry" | "retry-once" | "stop"}
  */
 function classify({ status, headers, body }, isInDoubt) {
   const isSuccess = status >= 200 && status < 300;
   if (headers.has("X-Idempotent-Replay")) return isSuccess ? "done" : "failed";
   if (headers.has("X-Idempotent-Unfinished")) return isSuccess ? "accepted" : "retry";
-  if (isSuccess) return "done";
+  // An HTML page may be the maintenance page of a proxy. The server would replay its own page.
+  if (isSuccess) return headers.get("Content-Type")?.includes("html") ? "retry-once" : "done";
   // `fetch` gives a redirect the status 0.
   if (status === 0 || body?.retry === "never") return "stop";
   if (body?.retry === "same-key" || headers.has("Retry-After")) return "retry";
@@ -190,9 +217,6 @@ function classify({ status, headers, body }, isInDoubt) {
   // A login check or a proxy can reject a retry although an earlier attempt has taken effect.
   return status === 401 || isInDoubt ? "retry-once" : "failed";
 }
-
-/** @param {Kept} request */
-const isTooOld = (request) => Date.now() - request.time >= MAX_AGE_MS;
 
 /** @param {Kept} request */
 const dataOf = (request) => request.body && JSON.parse(request.body);

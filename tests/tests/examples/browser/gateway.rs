@@ -8,14 +8,14 @@ use axum::{
     extract::State,
     http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header},
     middleware::map_response,
-    response::{IntoResponse as _, Redirect, Response},
+    response::{Html, IntoResponse as _, Redirect, Response},
 };
 use futures_util::stream;
 use idempotent_tests::example::workspace;
 use parking_lot::Mutex;
 use reqwest::Client;
 use serde_json::json;
-use tokio::{net::TcpListener, time::sleep};
+use tokio::{net::TcpListener, sync::Notify, time::sleep};
 use tower_http::cors::{Any, CorsLayer};
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -33,6 +33,8 @@ pub(super) enum Fault {
     Truncate,
     /// The shop does not get the request, as with all of the following faults.
     Status(u16),
+    /// This status, after the test has notified [`Gateway::release`].
+    Hold(u16),
     /// A 409 with this value in the field `retry`.
     Problem(&'static str),
     /// This status, and the header `Retry-After` with this value.
@@ -42,6 +44,8 @@ pub(super) enum Fault {
     /// This status, and the header `X-Idempotent-Replay`.
     Replay(u16),
     RedirectToLogin,
+    /// A 200 with HTML.
+    MaintenancePage,
     /// This attempt gets a 401, and so does each later attempt with the same token.
     ExpireToken,
 }
@@ -67,6 +71,7 @@ pub(super) struct Gateway {
     pub(super) edits: Mutex<Vec<(&'static str, String)>>,
     pub(super) attempts: Mutex<Vec<Attempt>>,
     pub(super) expired_token: Mutex<Option<String>>,
+    pub(super) release: Notify,
 }
 
 impl Gateway {
@@ -165,6 +170,10 @@ async fn handle(
         }
         Some(Fault::Truncate) => forward().await.map(|_| truncated_body()),
         Some(Fault::Status(number)) => status(number).into_response(),
+        Some(Fault::Hold(number)) => {
+            gateway.release.notified().await;
+            status(number).into_response()
+        }
         Some(Fault::Problem(retry)) => {
             (StatusCode::CONFLICT, Json(json!({ "retry": retry }))).into_response()
         }
@@ -174,6 +183,7 @@ async fn handle(
         Some(Fault::Unfinished(number)) => (status(number), [(UNFINISHED, "true")]).into_response(),
         Some(Fault::Replay(number)) => (status(number), [(REPLAY, "true")]).into_response(),
         Some(Fault::RedirectToLogin) => Redirect::to("/").into_response(),
+        Some(Fault::MaintenancePage) => Html("We are back soon.").into_response(),
         Some(Fault::ExpireToken) => StatusCode::UNAUTHORIZED.into_response(),
     }
 }

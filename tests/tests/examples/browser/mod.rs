@@ -12,8 +12,8 @@ use idempotent_tests::{
 
 use self::{
     gateway::Fault::{
-        ExpireToken, Hang, Lose, Problem, RedirectToLogin, Replay, RetryAfter, Status, Truncate,
-        Unfinished,
+        ExpireToken, Hang, Hold, Lose, MaintenancePage, Problem, RedirectToLogin, Replay,
+        RetryAfter, Status, Truncate, Unfinished,
     },
     visit::Visit,
 };
@@ -170,7 +170,7 @@ async fn a_second_tab_finishes_the_order_of_a_closed_tab_before_it_sends_its_own
 }
 
 #[tokio::test]
-async fn an_old_tab_does_not_remove_a_newer_request() {
+async fn an_old_tab_neither_sends_its_request_nor_removes_a_newer_one() {
     let visit = Visit::start().await;
     visit.order_in_doubt("tea").await;
     let old_tab = visit.browser.tab().await;
@@ -181,10 +181,45 @@ async fn an_old_tab_does_not_remove_a_newer_request() {
 
     visit.browser.switch_to(&old_tab).await;
     visit.press("Try again").await;
-    visit.assert_shown("done", "tea").await;
+    visit.assert_shown("unknown", "check your orders").await;
+    assert_eq!(visit.attempts().len(), 5);
+    visit.press(DISCARD).await;
     visit.browser.reload().await;
     visit.assert_shown("unknown", "coffee").await;
     assert_eq!(visit.orders("ada").await, ["tea", "coffee"]);
+}
+
+#[tokio::test]
+async fn a_request_that_another_tab_has_discarded_is_not_retried() {
+    let visit = Visit::start().await;
+    visit.set_lasting_fault(Some(Status(503)));
+    visit.order("tea").await;
+    let first_tab = visit.browser.tab().await;
+    visit.browser.open_tab(&visit.url).await;
+    visit.press(DISCARD).await;
+
+    visit.browser.switch_to(&first_tab).await;
+    visit.assert_shown("unknown", "check your orders").await;
+    assert_eq!(visit.orders("ada").await, NOTHING);
+}
+
+#[tokio::test]
+async fn a_late_error_is_no_failure_if_another_tab_has_sent_the_request_too() {
+    let visit = Visit::start().await;
+    let timeout = "ATTEMPT_TIMEOUT_MS = 600_000";
+    visit.edit("ATTEMPT_TIMEOUT_MS = 15_000", timeout).await;
+    visit.plan([Hold(402)]);
+    visit.order("tea").await;
+    visit.until_attempts(1).await;
+    let first_tab = visit.browser.tab().await;
+    visit.browser.open_tab(&visit.url).await;
+    visit.press("Try again").await;
+    visit.assert_shown("done", "the number 1").await;
+
+    visit.browser.switch_to(&first_tab).await;
+    visit.gateway.release.notify_one();
+    visit.assert_shown("unknown", "check your orders").await;
+    assert_eq!(visit.orders("ada").await, ["tea"]);
 }
 
 #[tokio::test]
@@ -218,10 +253,15 @@ async fn the_caller_chooses_the_method() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_a_login_page_is_no_success() {
+async fn a_redirect_and_a_maintenance_page_are_no_success() {
     let visit = Visit::start().await;
     visit.plan([RedirectToLogin]);
     visit.order("tea").await;
+    visit.assert_shown("unknown", "tea").await;
+    assert_eq!(visit.attempts().len(), 1);
+
+    visit.plan([MaintenancePage; 2]);
+    visit.press("Try again").await;
     visit.assert_shown("unknown", "tea").await;
     assert_eq!(visit.orders("ada").await, NOTHING);
 }
