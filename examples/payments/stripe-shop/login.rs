@@ -29,6 +29,11 @@ impl FromRequestParts<Shop> for Customer {
 
     async fn from_request_parts(request: &mut Parts, shop: &Shop) -> Result<Self, Response> {
         let Account { id, .. } = authenticate(&shop.pool, &request.headers, "customer").await?;
+        // Each customer has separate keys. So a retry after another login would buy again.
+        let expected = request.headers.get("x-expected-customer");
+        if expected.is_some_and(|expected| *expected != id.to_string()) {
+            return Err(StatusCode::UNAUTHORIZED.into_response());
+        }
         Ok(Self { id })
     }
 }

@@ -84,6 +84,25 @@ async fn a_lost_response_a_401_and_a_reload_sell_once() {
     assert_eq!(states, [("shipped".to_owned(), 1)].into());
 }
 
+#[tokio::test]
+async fn a_retry_after_another_login_buys_nothing_and_a_declined_card_is_shown_as_failed() {
+    let shop = Arc::new(Shop::start(PATIENT).await);
+    shop.add_account("eve", "customer").await;
+    let browser = Browser::start().await;
+    let faults = [
+        Fault::Lose(StatusCode::GATEWAY_TIMEOUT),
+        Fault::LogIn("eve"),
+    ];
+    browser.open(&serve_gateway(&shop, &faults).await).await;
+    choose_tea(&browser).await;
+    pay(&browser, &shop, "card", Method::DeclinedCard).await;
+    let failure = "//p[.='Order 1 has failed: it was not paid.']";
+    browser.find(failure).await;
+
+    let states = shop.assert_books_balance().await;
+    assert_eq!(states, [("unpaid".to_owned(), 1)].into());
+}
+
 fn field(id: &str) -> String {
     format!("//fieldset[not(@disabled)]//*[@id='{id}']")
 }
@@ -112,6 +131,8 @@ enum Fault {
     Reject(StatusCode),
     /// The shop gets the request, and this status replaces its response.
     Lose(StatusCode),
+    /// The request has the password of this account.
+    LogIn(&'static str),
 }
 
 struct Gateway {
@@ -160,9 +181,13 @@ async fn forward(
     if let Some(Fault::Reject(status)) = fault {
         return status.into_response();
     }
+    let account = match fault {
+        Some(Fault::LogIn(account)) => account,
+        _ => "ada",
+    };
     let shop = &gateway.shop;
     let request = shop.client.request(method, shop.url(uri.path()));
-    let request = request.headers(headers).basic_auth("ada", Some(PASSWORD));
+    let request = request.headers(headers).basic_auth(account, Some(PASSWORD));
     let response = request.body(body).send().await.unwrap();
     if let Some(Fault::Lose(status)) = fault {
         return status.into_response();

@@ -24,8 +24,13 @@ async function get(path) {
   return response.json();
 }
 
-// The browser sends the password by itself, and somebody else may have logged in since.
-const credentials = async () => ({ user: await get("/customer") });
+// The browser sends the password by itself, and somebody else may have logged in since. That can
+// even happen right after this check, so the shop compares the header too.
+async function credentials() {
+  const user = await get("/customer");
+  return { user, headers: { "X-Expected-Customer": user } };
+}
+
 const checkout = operation("checkout", await get("/customer"), credentials);
 
 const catalog = await get("/catalog");
@@ -92,7 +97,8 @@ function describe({ state, data, reply }) {
   const doubt = `We do not know yet whether you have bought ${data.item}.`;
   if (state === "unknown") return doubt;
   if (state === "blocked") return `Your new order was not sent. ${doubt}`;
-  if (reply.body.id) return `Your order has the number ${reply.body.id}.`;
+  if (state !== "failed") return `Your order has the number ${reply.body.id}.`;
+  if (reply.body.id) return `Order ${reply.body.id} has failed: it was ${STATES[reply.body.state]}.`;
   return reply.body.state === "unavailable" ? "This item is sold out." : `The shop answered ${reply.status}.`;
 }
 
