@@ -28,9 +28,8 @@ const READ_BATCH: Statement = Statement {
 const MAX_WRITTEN_BYTES: usize = 16 << 10;
 /// The stored entries that a batch returns share this size equally.
 const MAX_FOUND_BYTES: usize = 8 << 20;
-/// Each read counts for a share, but only this many writes do. The others are renewals, which rarely
-/// return an entry. They must not push a large replay out of the batch.
-const MAX_SHARING_WRITES: usize = 64;
+/// A batch has room for this many new keys, and for as many writes of running requests.
+pub(super) const WRITES_PER_PRIORITY: usize = 64;
 
 /// When an entry is written.
 #[derive(Clone, Copy)]
@@ -150,9 +149,11 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         commands: &[BatchCommand],
     ) -> sqlx::Result<Vec<EntryRow>> {
         let reads = commands.iter().filter(|command| command.is_read).count();
+        // Only reads and new keys count for a share. Further writes are renewals, which rarely return
+        // an entry. They must not push a large replay out of the batch.
         let max_found_bytes = match commands.len() {
             ..=1 => usize::MAX,
-            count => MAX_FOUND_BYTES / count.min(reads + MAX_SHARING_WRITES),
+            count => MAX_FOUND_BYTES / count.min(reads + WRITES_PER_PRIORITY),
         };
         let items: Vec<_> = commands.iter().map(|command| &*command.json).collect();
         let json = format!("[{}]", items.join(","));
