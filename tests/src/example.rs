@@ -13,6 +13,7 @@ use std::{
 use reqwest::{Client, RequestBuilder, Response};
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::io::AsyncBufReadExt as _;
 
 use crate::server::signal;
 
@@ -86,6 +87,19 @@ pub fn run(program: &str, args: &[&str]) -> Output {
         .args(args)
         .output()
         .expect("the example starts")
+}
+
+/// Reads the URL of a server from the first line that it prints.
+///
+/// # Panics
+///
+/// The output is not a pipe, or its first line has no URL.
+pub async fn address(process: &mut tokio::process::Child) -> String {
+    let stdout = process.stdout.as_mut().expect("the output is a pipe");
+    let mut lines = tokio::io::BufReader::new(stdout).lines();
+    let line = lines.next_line().await.expect("text").expect("a line");
+    let url = line.strip_prefix("Listening on ").expect("a URL");
+    url.to_owned()
 }
 
 /// The running program `orders`. It is killed when this value is dropped.

@@ -9,12 +9,14 @@
 
 use std::{process::Stdio, time::Duration};
 
+use axum::{Router, http::header, middleware::map_response, response::Response};
 use reqwest::{Client, RequestBuilder};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
+    net::TcpListener,
     process::{Child, Command},
 };
 
@@ -176,6 +178,18 @@ impl Browser {
         )
         .await
     }
+}
+
+/// Serves `app` on a free port, and returns its URL. Each response closes its connection, because on
+/// a connection that it has used before, the browser itself would repeat a request.
+pub async fn serve(app: Router) -> String {
+    let app = app.layer(map_response(async |response: Response| {
+        ([(header::CONNECTION, "close")], response)
+    }));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, app).into_future());
+    url
 }
 
 async fn value(request: RequestBuilder) -> Value {

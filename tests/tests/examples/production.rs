@@ -3,12 +3,15 @@
 use std::{process::Stdio, time::Duration};
 
 use axum::http::StatusCode;
-use idempotent_tests::{example::binary, postgres::PostgresDatabase, wait::eventually};
+use idempotent_tests::{
+    example::{address, binary},
+    postgres::PostgresDatabase,
+    wait::eventually,
+};
 use reqwest::{Client, Method, RequestBuilder};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
     process::{Child, Command},
     time::sleep,
 };
@@ -44,9 +47,7 @@ impl Shop {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut stdout = BufReader::new(process.stdout.take().unwrap()).lines();
-        let line = stdout.next_line().await.unwrap().unwrap();
-        let url = line.strip_prefix("Listening on ").unwrap().to_owned();
+        let url = address(&mut process).await;
         Self {
             process,
             url,

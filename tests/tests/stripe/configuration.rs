@@ -2,7 +2,10 @@
 
 use std::{process::Stdio, sync::Arc};
 
-use idempotent_tests::tls::{file, server_config};
+use idempotent_tests::{
+    example::address,
+    tls::{file, server_config},
+};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -13,7 +16,7 @@ use tokio_rustls::{
 };
 
 use crate::{
-    shop::{PATIENT, Shop, address},
+    shop::{PATIENT, Shop},
     world::Method,
 };
 

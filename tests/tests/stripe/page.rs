@@ -6,13 +6,11 @@ use axum::{
     Router,
     extract::State,
     http::{self, HeaderMap, StatusCode, Uri, header},
-    middleware::map_response,
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
-use idempotent_tests::webdriver::{Browser, ENTER};
+use idempotent_tests::webdriver::{Browser, ENTER, serve};
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
 
 use crate::{
     shop::{PASSWORD, PATIENT, Shop},
@@ -153,18 +151,11 @@ async fn serve_gateway(shop: &Arc<Shop>, faults: &[Fault]) -> String {
         .route("/stripe.js", get(script))
         .route("/authenticate", post(authenticate))
         .fallback(forward)
-        // On a connection that it has used before, the browser itself would retry after a 408.
-        .layer(map_response(async |response: Response| {
-            ([(header::CONNECTION, "close")], response)
-        }))
         .with_state(Arc::new(Gateway {
             shop: Arc::clone(shop),
             faults: Mutex::new(faults.iter().copied().collect()),
         }));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(axum::serve(listener, app).into_future());
-    url
+    serve(app).await
 }
 
 async fn forward(

@@ -13,7 +13,11 @@ use idempotent_runtime::{
     Caller, IdempotencyRuntime, PostgresStore, Settings,
     operator::{JournalFilter, OpenJournal},
 };
-use idempotent_tests::{example::binary, postgres::PostgresDatabase, wait::eventually};
+use idempotent_tests::{
+    example::{address, binary},
+    postgres::PostgresDatabase,
+    wait::eventually,
+};
 use parking_lot::Mutex;
 use reqwest::{Client, RequestBuilder};
 use serde_json::{Value, json};
@@ -262,13 +266,6 @@ fn settings(options: Options) -> Value {
         "call_grace_period": options.call_grace_period,
     });
     json!({ "lease": "5s", "wait": "20s", "store_timeout": "20s", "workflows": workflows })
-}
-
-/// Reads the first line of a server.
-pub(crate) async fn address(process: &mut Child) -> String {
-    let mut lines = BufReader::new(process.stdout.as_mut().unwrap()).lines();
-    let line = lines.next_line().await.unwrap().unwrap();
-    line.strip_prefix("Listening on ").unwrap().to_owned()
 }
 
 /// Returns the status, and the body if it is JSON.

@@ -7,15 +7,14 @@ use axum::{
     body::Body,
     extract::State,
     http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header},
-    middleware::map_response,
     response::{Html, IntoResponse as _, Redirect, Response},
 };
 use futures_util::stream;
-use idempotent_tests::example::workspace;
+use idempotent_tests::{example::workspace, webdriver::serve};
 use parking_lot::Mutex;
 use reqwest::Client;
 use serde_json::json;
-use tokio::{net::TcpListener, sync::Notify, time::sleep};
+use tokio::{sync::Notify, time::sleep};
 use tower_http::cors::{Any, CorsLayer};
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -84,15 +83,8 @@ impl Gateway {
         let app = Router::new()
             .fallback(handle)
             .layer(cors)
-            // On a connection that it has used before, the browser itself would repeat a request.
-            .layer(map_response(async |response: Response| {
-                ([(header::CONNECTION, "close")], response)
-            }))
             .with_state(Arc::clone(self));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        tokio::spawn(axum::serve(listener, app).into_future());
-        url
+        serve(app).await
     }
 
     /// Replaces a text in the scripts of the page, from their next load on.

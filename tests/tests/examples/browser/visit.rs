@@ -3,16 +3,13 @@
 use std::{process::Stdio, sync::Arc};
 
 use idempotent_tests::{
-    example::binary,
+    example::{address, binary},
     http::until,
     webdriver::{Browser, ENTER},
 };
 use reqwest::{Client, header::COOKIE};
 use serde_json::Value;
-use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    process::{Child, Command},
-};
+use tokio::process::{Child, Command};
 
 use super::gateway::{Attempt, Fault, Gateway};
 
@@ -36,10 +33,8 @@ impl Visit {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let mut stdout = BufReader::new(shop.stdout.take().unwrap()).lines();
-        let line = stdout.next_line().await.unwrap().unwrap();
         let gateway = Arc::new(Gateway {
-            shop_url: line.strip_prefix("Listening on ").unwrap().to_owned(),
+            shop_url: address(&mut shop).await,
             ..Gateway::default()
         });
         gateway.edit("MIN_BACKOFF_MS = 250", "MIN_BACKOFF_MS = 10");

@@ -13,7 +13,11 @@ use idempotent_runtime::{
     Caller, IdempotencyRuntime, PostgresStore, RuntimeBuilder, Settings,
     operator::{JournalFilter, OpenJournal, OperatorHandle},
 };
-use idempotent_tests::{example::binary, postgres::PostgresDatabase, wait::eventually};
+use idempotent_tests::{
+    example::{address, binary},
+    postgres::PostgresDatabase,
+    wait::eventually,
+};
 use parking_lot::Mutex;
 use reqwest::{Client, RequestBuilder};
 use serde_json::json;
@@ -94,7 +98,7 @@ impl Shop {
                 lines.lock().push(line);
             }
         });
-        let url = crate::shop::address(&mut process).await;
+        let url = address(&mut process).await;
         self.processes.lock().push(process);
         self.world.replicas.send_modify(|urls| urls.push(url));
     }
