@@ -36,7 +36,10 @@ use idempotent_tests::{
     wait::eventually,
 };
 use sqlx::{Executor as _, PgPool, sqlite::SqlitePoolOptions};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::unconstrained,
+    time::{pause, resume, sleep, timeout},
+};
 
 use super::stores;
 
@@ -76,6 +79,16 @@ async fn assert_completed(store: &impl Store, keys: Range<u64>, bytes: usize) {
     for completed in join_all(keys.map(|n| complete(store, n, bytes))).await {
         assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
     }
+}
+
+/// Puts the writes into the queue while the clock stands still. A debug build needs seconds to
+/// encode a backlog, and the store would take that time for a stall.
+fn enqueue<F: Future>(writes: F) -> impl Future<Output = F::Output> {
+    let mut writes = Box::pin(unconstrained(writes));
+    pause();
+    assert!((&mut writes).now_or_never().is_none());
+    resume();
+    writes
 }
 
 async fn count(pool: &PgPool, query: &'static str) -> i64 {
@@ -358,10 +371,10 @@ async fn hundreds_of_renewals_share_a_round_trip_with_a_large_replay() {
     .await;
 }
 
+/// A batch with the whole burst would outlast their timeout.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_burst_of_large_records_on_a_slow_link_lets_no_renewal_and_no_claim_time_out() {
-    const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+async fn a_renewal_and_a_claim_wait_for_only_one_batch_of_large_records_on_a_slow_link() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
@@ -372,37 +385,43 @@ async fn a_burst_of_large_records_on_a_slow_link_lets_no_renewal_and_no_claim_ti
     assert_renewed(&store, 0).await;
     // The proxy forwards at most 64 KiB in this time, so all records together need eight seconds.
     proxy.delay(Duration::from_millis(30));
-    let writes = join(assert_renewed(&store, 0), assert_claimed(&store, 1..2));
+    let writes = enqueue(join(
+        assert_renewed(&store, 0),
+        assert_claimed(&store, 1..2),
+    ));
     let burst = join_all((100..600).map(|n| complete(&store, n, NEARLY_LARGE)));
     tokio::select! {
         biased;
-        written = timeout(COMMAND_TIMEOUT, writes) => assert!(written.is_ok()),
-        _ = burst => panic!("the renewal or the claim has waited for the whole burst"),
+        _ = writes => {}
+        _ = enqueue(burst) => panic!("the renewal or the claim has waited for the whole burst"),
     }
+    let in_their_commit = "SELECT count(*) FROM idempotency_records WHERE record IS NOT NULL
+        AND xmin::text IN (SELECT xmin::text FROM idempotency_records WHERE record IS NULL)";
+    let records = count(store.pool(), in_their_commit).await;
+    assert!(records <= 64, "{records} records were in their batch");
 }
 
 on_both!(a_new_key_waits_only_for_a_few_batches_of_a_backlog);
 async fn a_new_key_waits_only_for_a_few_batches_of_a_backlog(store: impl Store) {
+    const BATCH_SIZE: usize = 512;
     let mut keys = 0..;
-    for (bytes, batch_size) in [(10, 512), (NEARLY_LARGE, 64)] {
-        // On a busy machine, a stall can send the writes alone, in any order.
-        eventually("the claim overtakes half of the backlog", async || {
-            let ended = Cell::new(0);
-            let backlog = join_all(keys.by_ref().take(6 * batch_size).map(async |n| {
-                drop(complete(&store, n, bytes).await);
-                ended.set(ended.get() + 1);
-            }));
-            let new_key = keys.next().unwrap();
-            tokio::select! {
-                biased;
-                _ = backlog => false,
-                claimed = claim_all(&store, new_key..new_key + 1) => {
-                    claimed.iter().all(Result::is_ok) && ended.get() <= 3 * batch_size
-                }
+    // On a busy machine, a stall can send the writes alone, in any order.
+    eventually("the claim overtakes half of the backlog", async || {
+        let ended = Cell::new(0);
+        let backlog = join_all(keys.by_ref().take(6 * BATCH_SIZE).map(async |n| {
+            drop(complete(&store, n, 10).await);
+            ended.set(ended.get() + 1);
+        }));
+        let new_key = keys.next().unwrap();
+        tokio::select! {
+            biased;
+            _ = enqueue(backlog) => false,
+            claimed = claim_all(&store, new_key..new_key + 1) => {
+                claimed.iter().all(Result::is_ok) && ended.get() <= 3 * BATCH_SIZE
             }
-        })
-        .await;
-    }
+        }
+    })
+    .await;
 }
 
 /// Returns when at least two connections have sent a batch.
