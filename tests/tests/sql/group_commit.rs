@@ -403,25 +403,26 @@ async fn a_renewal_and_a_claim_wait_for_only_one_batch_of_large_records_on_a_slo
 
 on_both!(a_new_key_waits_only_for_a_few_batches_of_a_backlog);
 async fn a_new_key_waits_only_for_a_few_batches_of_a_backlog(store: impl Store) {
-    const BATCH_SIZE: usize = 512;
     let mut keys = 0..;
-    // On a busy machine, a stall can send the writes alone, in any order.
-    eventually("the claim overtakes half of the backlog", async || {
-        let ended = Cell::new(0);
-        let backlog = join_all(keys.by_ref().take(6 * BATCH_SIZE).map(async |n| {
-            drop(complete(&store, n, 10).await);
-            ended.set(ended.get() + 1);
-        }));
-        let new_key = keys.next().unwrap();
-        tokio::select! {
-            biased;
-            _ = enqueue(backlog) => false,
-            claimed = claim_all(&store, new_key..new_key + 1) => {
-                claimed.iter().all(Result::is_ok) && ended.get() <= 3 * BATCH_SIZE
+    for (bytes, batch_size) in [(10, 512), (NEARLY_LARGE, 64)] {
+        // On a busy machine, a stall can send the writes alone, in any order.
+        eventually("the claim overtakes half of the backlog", async || {
+            let ended = Cell::new(0);
+            let backlog = join_all(keys.by_ref().take(6 * batch_size).map(async |n| {
+                drop(complete(&store, n, bytes).await);
+                ended.set(ended.get() + 1);
+            }));
+            let new_key = keys.next().unwrap();
+            tokio::select! {
+                biased;
+                _ = enqueue(backlog) => false,
+                claimed = claim_all(&store, new_key..new_key + 1) => {
+                    claimed.iter().all(Result::is_ok) && ended.get() <= 3 * batch_size
+                }
             }
-        }
-    })
-    .await;
+        })
+        .await;
+    }
 }
 
 /// Returns when at least two connections have sent a batch.
