@@ -10,12 +10,12 @@ use crate::settings::{OnStoreFailure, Settings};
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// Marks a response that is not final, whatever its status. The client must keep the
-/// key.
+/// Marks a response that is not final, whatever its status. The client must keep the key. A handler
+/// may pass this header on from another service, but only in a response that releases its key.
 pub(crate) const UNFINISHED_HEADER: HeaderName = HeaderName::from_static("x-idempotent-unfinished");
 
-/// A handler may return a response of another service with the headers of this library. They say
-/// nothing about this request.
+/// A handler may return a response of another service with the headers of this library. They must
+/// not be stored, because they would be wrong for the first response or for its replays.
 pub(crate) fn remove_own_headers(headers: &mut HeaderMap, settings: &Settings) {
     headers.remove(&settings.replay_header);
     headers.remove(UNFINISHED_HEADER);

@@ -29,6 +29,9 @@ pub enum Verdict {
     /// The handler has taken effect. Its response is stored, and a retry gets this response.
     Store,
     /// The handler has taken no effect. The key is free again, and a retry runs the handler.
+    ///
+    /// Also use this verdict to [pass on](crate::guide::existing_service#checklist) another
+    /// service's response that has the header `X-Idempotent-Unfinished`. `Store` removes that header.
     Release,
     /// The outcome is unknown, for example because a payment provider has not answered. The store
     /// keeps a record of this for a week. Meanwhile, retries get a 409 until an operator

@@ -4,10 +4,12 @@ use axum::{
     Extension, Router,
     extract::State,
     http::{StatusCode, response::Parts},
+    response::{IntoResponse as _, Response},
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, Settings, Verdict, client::ResponseExt, idempotent,
+    Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Verdict, client::ResponseExt,
+    idempotent,
 };
 use idempotent_tests::{
     http::{InMemory, Runs},
@@ -17,8 +19,10 @@ use idempotent_tests::{
 
 use crate::{
     client, millis, quick,
-    server::{listen, run},
+    server::{Server, listen, run, status, with},
 };
+
+const UNFINISHED: &str = "x-idempotent-unfinished";
 
 /// A service behind a proxy.
 async fn service(runs: &Runs, settings: Settings) -> (Proxy, String) {
@@ -88,6 +92,69 @@ async fn a_recorded_error_is_final() {
     assert!(response.is_replay() && response.is_final());
     assert_eq!(response.text().await.unwrap(), "declined 1");
     assert_eq!(runs.count(), 1);
+}
+
+/// Passes on the status and the headers of another service.
+async fn forward(State(url): State<String>) -> Response {
+    let response = client(quick()).post(url).send().await.unwrap();
+    (response.status(), response.headers().clone()).into_response()
+}
+
+fn store_if_finished(response: &Parts) -> Verdict {
+    if response.headers.contains_key(UNFINISHED) {
+        Verdict::Release
+    } else {
+        Verdict::Store
+    }
+}
+
+#[tokio::test]
+async fn an_unfinished_response_that_a_handler_forwards_and_releases_is_not_final() {
+    #[idempotent]
+    async fn own_verdict(url: State<String>) -> Response {
+        let (parts, body) = forward(url).await.into_parts();
+        let verdict = store_if_finished(&parts);
+        (parts, verdict, body).into_response()
+    }
+    #[idempotent(verdict = store_if_finished)]
+    async fn verdict_function(url: State<String>) -> Response {
+        forward(url).await
+    }
+    let layer = IdempotencyLayer::default().verdict(store_if_finished);
+
+    for route in [
+        post(own_verdict),
+        post(verdict_function),
+        post(forward).layer(layer),
+    ] {
+        let unfinished = format!("{UNFINISHED}: true\nx-idempotent-replay: true");
+        let upstream = Server::new([with(202, unfinished), status(402)]).await;
+        let app = Router::new().route("/", route).with_state(upstream.url());
+        let url = run(InMemory::shared().on(app)).await;
+        let pay = || client(quick()).post(&url).header("idempotency-key", "k");
+
+        let accepted = pay().send().await.unwrap();
+        assert_eq!(accepted.status(), 202);
+        assert!(!accepted.is_final() && !accepted.is_replay());
+        let declined = pay().send().await.unwrap();
+        assert_eq!(declined.status(), 402);
+        assert!(declined.is_final());
+    }
+}
+
+/// No retry could get another response, so the client must not wait for one.
+#[tokio::test]
+async fn an_unfinished_response_that_a_handler_forwards_and_stores_is_final() {
+    let upstream = Server::new([with(202, format!("{UNFINISHED}: true"))]).await;
+    let route = post(forward).layer(IdempotencyLayer::default());
+    let app = Router::new().route("/", route).with_state(upstream.url());
+    let url = run(InMemory::shared().on(app)).await;
+    for is_replay in [false, true] {
+        let request = client(quick()).post(&url).header("idempotency-key", "k");
+        let response = request.send().await.unwrap();
+        assert!(response.is_final() && !response.headers().contains_key(UNFINISHED));
+        assert_eq!(response.is_replay(), is_replay);
+    }
 }
 
 #[idempotent]
