@@ -292,6 +292,7 @@ impl StoreError {
     /// the new error.
     pub(crate) fn with_message(self, message: impl Into<Cow<'static, str>>) -> Self {
         Self {
+            had_no_effect: self.had_no_effect,
             is_readable: self.is_readable,
             no_answer: self.no_answer,
             ..Self::of(self.kind, message).with_source(self)
