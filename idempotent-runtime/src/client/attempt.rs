@@ -177,15 +177,16 @@ impl HttpAttempt {
         let text = |name| headers.get(name)?.to_str().ok().map(str::trim);
         let date = |name| httpdate::parse_http_date(text(name)?).ok();
         let retry_after = text(header::RETRY_AFTER)?;
-        let backoff =
-            if !retry_after.is_empty() && retry_after.bytes().all(|it| it.is_ascii_digit()) {
-                Duration::from_secs(retry_after.parse().unwrap_or(u64::MAX))
-            } else {
-                // Compares two times of the server, because its clock may differ from the clock of this
-                // machine.
-                let now: SystemTime = date(header::DATE).unwrap_or_else(clock::system_time);
-                date(header::RETRY_AFTER)?.duration_since(now).ok()?
-            };
+        // HTTP allows only whole seconds, but some servers, such as Shopify, send `2.0`.
+        let is_in_number = |it: char| it.is_ascii_digit() || it == '.';
+        let backoff = if retry_after.chars().all(is_in_number) {
+            Duration::try_from_secs_f64(retry_after.parse().ok()?).unwrap_or(Duration::MAX)
+        } else {
+            // Compares two times of the server, because its clock may differ from the clock of this
+            // machine.
+            let now: SystemTime = date(header::DATE).unwrap_or_else(clock::system_time);
+            date(header::RETRY_AFTER)?.duration_since(now).ok()?
+        };
         (!backoff.is_zero()).then_some(backoff)
     }
 
@@ -497,27 +498,32 @@ mod tests {
 
     #[test]
     fn a_server_asks_for_a_backoff_in_seconds_or_by_a_date() {
-        for (value, seconds) in [
-            ("2", 2),
-            (" 2 ", 2),
-            ("99999999999", 99_999_999_999),
-            ("99999999999999999999999", u64::MAX),
+        for (value, backoff) in [
+            ("2", Duration::from_secs(2)),
+            (" 2 ", Duration::from_secs(2)),
+            ("2.0", Duration::from_secs(2)),
+            ("0.25", Duration::from_millis(250)),
+            ("99999999999", Duration::from_secs(99_999_999_999)),
+            ("99999999999999999999999", Duration::MAX),
+            ("99999999999999999999999.5", Duration::MAX),
             // This date is 3 s after the `Date` header of the response. The clock of the client
             // does not matter.
-            ("Sun, 06 Nov 1994 08:49:40 GMT", 3),
+            ("Sun, 06 Nov 1994 08:49:40 GMT", Duration::from_secs(3)),
         ] {
-            assert_eq!(
-                retry_after(value),
-                Some(Duration::from_secs(seconds)),
-                "{value}"
-            );
+            assert_eq!(retry_after(value), Some(backoff), "{value}");
         }
         for value in [
             "",
             "abc",
             "-5",
             "+5",
-            "1.5",
+            "+1.5",
+            "1e3",
+            "NaN",
+            "inf",
+            ".",
+            "1.2.3",
+            "0.0",
             "0",
             "Sun, 06 Nov 1994 08:49:37 GMT",
             "Sun, 99 Nov 1994 08:49:37 GMT",

@@ -27,11 +27,13 @@ async fn retry_after_is_respected() {
     let text = httpdate::fmt_http_date(now + Duration::from_secs(3));
     let date = httpdate::parse_http_date(&text).unwrap();
     let date = start + date.duration_since(now).unwrap();
-    let ([first, second], [_, dated]) = tokio::join!(
+    let ([first, second], decimal, [_, dated]) = tokio::join!(
         attempts(with(429, "retry-after: 2"), patient()),
+        attempts(with(429, "retry-after: 1.5"), patient()),
         attempts(with(503, format!("retry-after: {text}")), patient()),
     );
     assert!(second - first >= Duration::from_secs(2));
+    assert!(decimal[1] - decimal[0] >= millis(1500));
     assert!(dated >= date && date >= start + Duration::from_secs(2));
 }
 
