@@ -225,6 +225,7 @@ pub mod workflow;
 #[cfg(feature = "operator")]
 #[cfg_attr(not(feature = "workflow"), expect(dead_code, reason = "workflows"))]
 mod journal;
+pub mod rpc;
 pub mod once;
 
 #[cfg(feature = "messages")]

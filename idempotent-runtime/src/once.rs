@@ -100,7 +100,7 @@ pub(crate) fn storage_key(name: &str) -> StorageKey {
 
 /// Runs the work and stores its result as JSON. The first caller also gets the value as read back
 /// from this JSON, so a type that does not survive storing fails in its first test.
-async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, E>>>(
+pub(crate) async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, E>>>(
     request: Arc<Request>,
     mut lease: Lease,
     work: impl FnOnce() -> Fut,
@@ -125,13 +125,16 @@ async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, 
     }
 }
 
-fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&Bytes>) -> Result<T, OnceError<E>> {
+pub(crate) fn read<T: DeserializeOwned, E>(
+    key: StorageKey,
+    json: Option<&Bytes>,
+) -> Result<T, OnceError<E>> {
     let Some(json) = json else {
         tracing::error!(
             %key,
-            "the result of `once` was not stored: check whether the store was full or slow when \
-             the work ended. Otherwise return a value that can be written as JSON within \
-             `max_response_bytes`"
+            "the result of `once` or `handle_rpc` was not stored: check whether the store was full \
+             or slow when the work ended. Otherwise return a value that can be written as JSON \
+             within `max_response_bytes`"
         );
         return Err(OnceError::ResultUnavailable);
     };
@@ -139,7 +142,8 @@ fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&Bytes>) -> Result
         tracing::error!(
             %key,
             error = %describe_json_error(&error),
-            "the result of `once` cannot be read back from its JSON: change its type so that it can"
+            "the result of `once` or `handle_rpc` cannot be read back from its JSON: change its \
+             type so that it can"
         );
         OnceError::ResultUnavailable
     })

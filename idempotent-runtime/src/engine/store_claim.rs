@@ -16,7 +16,8 @@ use crate::{
     },
 };
 
-/// The holder for a handler without a transaction or a workflow, and for `once`.
+/// The holder for a handler without a transaction or a workflow, and for `once` and
+/// `handle_rpc`.
 pub(crate) struct StoreClaim;
 
 #[async_trait]

@@ -117,6 +117,10 @@ pub mod recipes {}
 pub mod streaming {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("rpc.md")]
+pub mod rpc {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("testing.md")]
 pub mod testing {}
 

@@ -74,7 +74,8 @@ use crate::{
 ///   its request extensions to the inner requests.
 /// - **The router must come from Axum 0.8.** The layer also compiles with Axum 0.7, but does not
 ///   see the whole path there, so inside `nest` it can replay the response of another route.
-/// - gRPC is not supported. A gRPC request with a key is rejected.
+/// - A gRPC request with a key is rejected. For gRPC, JSON-RPC, MCP and GraphQL, use
+///   [`handle_rpc`](crate::guide::rpc) instead of this layer.
 #[derive(Clone)]
 #[must_use = "a layer has no effect until it is added to a router"]
 pub struct IdempotencyLayer {

@@ -482,7 +482,7 @@ pub(super) fn reject_grpc(extensions: &Extensions, runtime: &Runtime) -> Respons
     tracing::error!(
         route = extensions.get::<MatchedPath>().map(MatchedPath::as_str),
         "a gRPC request with an idempotency key is rejected: take gRPC routes out of \
-         `IdempotencyLayer`, and call `IdempotencyRuntime::once` in their methods"
+         `IdempotencyLayer`, and call `IdempotencyRuntime::handle_rpc` in their methods"
     );
     let mut response = Problem::Grpc.response(Some(runtime));
     let headers = response.headers_mut();

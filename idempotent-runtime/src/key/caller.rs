@@ -56,6 +56,12 @@ impl Subject {
             && serde_json::from_str(&self.0).is_ok_and(|name: String| is_blank(&name));
         (!is_blank(&self.0) && !is_blank_json).then_some(&*self.0)
     }
+
+    /// Like [`name`](Self::name), but also `None` for `null`. Only the option `subject` knows the
+    /// type, and can tell JSON `null` from a string.
+    pub(crate) fn untyped_name(&self) -> Option<&str> {
+        self.name().filter(|name| *name != "null")
+    }
 }
 
 impl fmt::Debug for Subject {
@@ -349,8 +355,7 @@ impl fmt::Debug for Caller {
 }
 
 fn by_name(subject: &Subject) -> Option<CallerName<'static>> {
-    // Only the option `subject` knows the type, and can tell JSON `null` from a string.
-    let name = subject.name().filter(|name| *name != "null")?;
+    let name = subject.untyped_name()?;
     Some((Part::Subject, name.as_bytes().to_vec().into()))
 }
 

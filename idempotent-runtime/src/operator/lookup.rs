@@ -143,7 +143,8 @@ impl OperatorHandle<'_> {
     /// * `route` is the method with the route, such as `POST /orders/{id}`. If the handler has the
     ///   option `name`, it is the method with this name: `POST create-order`. A name that begins
     ///   with `/` cannot be looked up, because it counts as a route. With `Protocol::acp()`, keys
-    ///   belong to a path, so write the path: `POST /orders/7`.
+    ///   belong to a path, so write the path: `POST /orders/7`. For a call of
+    ///   [`handle_rpc`](crate::IdempotencyRuntime::handle_rpc), write `RPC` and its name: `RPC Pay`.
     /// * `key` is the key as the client has sent it, or the value of the `key` option. If that
     ///   value is a `serde_json::Value`, include its quotes: `"evt_1"`. For the keys of `once`, use
     ///   [`id_of_once`](Self::id_of_once).

@@ -17,6 +17,7 @@ use std::{
 
 use axum::http::{Extensions, HeaderName, response::Parts};
 use once_cell::sync::OnceCell;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio_util::sync::CancellationToken;
 
 #[cfg(not(feature = "workflow"))]
@@ -29,9 +30,10 @@ use crate::workflow::Registry;
 use crate::{
     engine::{Engine, Health},
     error::{Error, ErrorKind},
-    key::Caller,
+    key::{Caller, Subject},
     once::RunOnce,
     protocol::Protocol,
+    rpc::{self, RpcError},
     settings::{OnStoreFailure, Settings},
     store::{Encryption, Journals, MemoryStore, Store},
     telemetry::{metrics, warnings::Warnings},
@@ -153,6 +155,9 @@ impl IdempotencyRuntime {
     /// Runs async work once, even if several replicas start it, such as a nightly job. The others
     /// wait, and get its result.
     ///
+    /// **If a client chooses the key, use [`handle_rpc`](Self::handle_rpc) instead,** because `once`
+    /// validates no key, knows no caller and compares no input. See [RPC methods](crate::guide::rpc).
+    ///
     /// If several calls use the same key, only the one that runs the work calls the `work` closure.
     /// So start all of the work inside the closure, including any task that you spawn.
     ///
@@ -164,6 +169,10 @@ impl IdempotencyRuntime {
     /// The work finishes even if you drop the future that awaits it. If the process dies, the work
     /// runs again, so its effects can happen twice. The result is stored as JSON. The work must not
     /// wait for its own key.
+    ///
+    /// **The work must not write through a handler's `Tx`.** The result is stored outside of that
+    /// transaction, so a rollback undoes the writes, but does not free the key. The retry would
+    /// then get a success for work that was never committed.
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, once::OnceError};
@@ -191,6 +200,50 @@ impl IdempotencyRuntime {
         Fut: Future<Output = Result<T, E>> + Send + 'static,
     {
         RunOnce::new(&self.inner.engine, key, retention, work)
+    }
+
+    /// Runs `work(input)` once for a client's idempotency key, and gives each retry the first
+    /// result. Call this inside a gRPC or JSON-RPC method, an MCP tool or a GraphQL mutation.
+    /// **Read [the guide](crate::guide::rpc) first:** it has a sample, and says what can still
+    /// happen twice.
+    ///
+    /// * `name` identifies the operation, such as `Pay`. Give each operation its own name. Never
+    ///   change a name, or retries of earlier calls run the work again.
+    /// * `subject` is the caller that your authentication has verified, including its tenant. Each
+    ///   subject has its own keys.
+    /// * `key` is what the client has sent, for example in a `request_id` field. It is validated
+    ///   like the attribute's [`key` option](macro@crate::idempotent#key).
+    /// * `input` must contain everything from the client that decides the effect. It is compared
+    ///   as JSON with the input of the first call. The store gets only a salted digest of it.
+    ///
+    /// An `Ok` is stored as JSON for the runtime's [`retention`](Settings::retention). An `Err` or
+    /// a panic frees the key. A duplicate waits for a running call for up to the runtime's
+    /// [`wait`](Settings::wait). Once the work has begun, it finishes even if you drop this future,
+    /// as a server does when its client cancels the call.
+    ///
+    /// The limit for each caller, encryption and the shutdown apply as they do to a handler. A call
+    /// always fails closed: while the store is down, no work begins, whatever `on_store_failure`
+    /// says.
+    ///
+    /// # Errors
+    ///
+    /// See [`RpcError`].
+    pub async fn handle_rpc<I, T, E, Fut>(
+        &self,
+        name: &'static str,
+        subject: &Subject,
+        key: &str,
+        input: I,
+        work: impl FnOnce(I) -> Fut + Send + 'static,
+    ) -> Result<T, RpcError<E>>
+    where
+        I: Serialize + Send + 'static,
+        T: Serialize + DeserializeOwned + Send + 'static,
+        E: Send + 'static,
+        Fut: Future<Output = Result<T, E>> + Send + 'static,
+    {
+        let request = rpc::identify(&self.inner.engine, name, subject, key, &input)?;
+        rpc::run_or_replay(request, || work(input)).await
     }
 
     /// The number of handlers that run now for requests with a key, including those whose client

@@ -22,6 +22,8 @@ mod shutdown;
 mod fairness;
 mod background;
 mod webhook_sender;
+mod rpc;
+mod rpc_sample;
 mod wrapper;
 mod protocol;
 mod stress;

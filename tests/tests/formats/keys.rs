@@ -9,7 +9,7 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyLayer, IdempotencyRuntime, MemoryStore, idempotent,
+    Caller, IdempotencyLayer, IdempotencyRuntime, MemoryStore, Subject, idempotent,
     protocol::Protocol,
     store::{Entry, Store as _},
 };
@@ -101,4 +101,20 @@ async fn storage_keys_and_fingerprints_never_change() {
         store.put(&key, record, HOUR).await.unwrap();
         case.send(&store).await.assert_replayed(202);
     }
+}
+
+#[tokio::test]
+async fn the_storage_key_and_the_fingerprint_of_an_rpc_call_never_change() {
+    let key = "2605ba2f9f8cadd44f7d603f42f2a77eb5d236a84cbb6d41ad9db45b5653d762";
+    let fingerprint = "03:2c766d1118dc433e1176916a45a0515ed218a6745caa48ae54a7dd247624b82b";
+    let store = MemoryStore::new();
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
+    let (runtime, user) = (runtime.build().unwrap(), Subject::new("ann"));
+    let input = BTreeMap::from([("cents", 5.0), ("rate", 0.5)]);
+    let paid = runtime.handle_rpc("Pay", &user, "k", input, async |_| Ok::<_, ()>([7, 8]));
+    paid.await.unwrap();
+
+    let record = encoded(&store.get(&key.parse().unwrap()).await.unwrap().unwrap());
+    assert_eq!(record.split([' ', '\n']).nth(2), Some(fingerprint));
+    assert!(record.ends_with("\n[7,8]"), "{record}");
 }

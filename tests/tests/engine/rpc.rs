@@ -1,0 +1,160 @@
+//! What `handle_rpc` accepts, and how the settings and the shutdown apply to it. The tests that run
+//! on each store are in `stores`.
+
+use std::{collections::HashMap, time::Duration};
+
+use idempotent_runtime::{IdempotencyRuntime, Subject, rpc::RpcError, testing::Fault};
+use idempotent_tests::{http::Runs, service::Service, shutdown::Shutdown};
+use serde::Serialize;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The number of the run that has produced the result.
+type Reply = Result<usize, RpcError<&'static str>>;
+
+#[derive(Clone, Copy)]
+struct Call<'a> {
+    user: &'a str,
+    key: &'a str,
+    takes: Duration,
+}
+
+const PAY: Call<'static> = Call {
+    user: "ann",
+    key: "k",
+    takes: SECOND,
+};
+
+#[derive(Clone)]
+struct Server {
+    runtime: IdempotencyRuntime,
+    runs: Runs,
+}
+
+impl Server {
+    fn of(service: &Service) -> Self {
+        Self {
+            runtime: service.replica().runtime,
+            runs: service.runs.clone(),
+        }
+    }
+
+    async fn call(&self, call: Call<'_>, input: impl Serialize + Send + 'static) -> Reply {
+        let (user, runs) = (Subject::new(call.user), self.runs.clone());
+        let takes = call.takes;
+        let work = async move |_| {
+            let run = runs.add();
+            sleep(takes).await;
+            Ok(run)
+        };
+        self.runtime
+            .handle_rpc("Pay", &user, call.key, input, work)
+            .await
+    }
+
+    /// Returns while the work runs.
+    async fn begin(&self, call: Call<'static>, cents: u64) -> JoinHandle<Reply> {
+        let server = self.clone();
+        let running = tokio::spawn(async move { server.call(call, cents).await });
+        sleep(SECOND / 10).await;
+        running
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_order_of_a_map_does_not_count_but_each_digit_does() {
+    let server = Server::of(&Service::default());
+    let input = |id: u64, rate: f64| {
+        let labels: HashMap<_, _> = (0..50).zip(50..).collect();
+        (labels, id, rate)
+    };
+    for _ in 0..5 {
+        assert_eq!(server.call(PAY, input(u64::MAX, 0.3)).await, Ok(1));
+    }
+    for other in [input(u64::MAX - 1, 0.3), input(u64::MAX, 0.1 + 0.2)] {
+        assert_eq!(server.call(PAY, other).await, Err(RpcError::KeyReused));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_key_is_rejected() {
+    let server = Server::of(&Service::default());
+    let (nil, long) = ("00000000-0000-0000-0000-000000000000", "k".repeat(256));
+    for key in ["", " ", "undefined", "null", nil, &long, "ключ"] {
+        let reply = server.call(Call { key, ..PAY }, 5).await;
+        assert!(matches!(reply, Err(RpcError::InvalidKey(_))), "{key}");
+    }
+    assert_eq!(server.runs.count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_runs_without_a_caller_or_with_an_input_that_is_not_json() {
+    let server = Server::of(&Service::default());
+    for user in ["", " ", "null", r#""""#] {
+        let reply = server.call(Call { user, ..PAY }, 5).await;
+        assert!(matches!(reply, Err(RpcError::Misconfigured(_))), "{user}");
+    }
+    let reply = server.call(PAY, HashMap::from([((1, 2), 3)])).await;
+    assert!(matches!(reply, Err(RpcError::Misconfigured(_))));
+    assert_eq!(server.runs.count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_and_the_retention_are_those_of_the_runtime() {
+    let mut service = Service::default();
+    service.settings = service.settings.wait(SECOND * 2).retention(SECOND * 7200);
+    let server = Server::of(&service);
+    let takes = SECOND * 10;
+    let running = server.begin(Call { takes, ..PAY }, 5).await;
+    let began = Instant::now();
+    assert_eq!(server.call(PAY, 5).await, Err(RpcError::StillRunning));
+    assert_eq!(began.elapsed().as_secs(), 2);
+    assert_eq!(running.await.unwrap(), Ok(1));
+    sleep(SECOND * 7199).await;
+    assert_eq!(server.call(PAY, 5).await, Ok(1));
+    sleep(SECOND * 2).await;
+    assert_eq!(server.call(PAY, 5).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_caller_cannot_take_the_slots_of_the_others() {
+    let mut service = Service::default();
+    service.settings = service.settings.max_in_flight(4);
+    let server = Server::of(&service);
+    for key in ["a", "b"] {
+        drop(server.begin(Call { key, ..PAY }, 5).await);
+    }
+    assert_eq!(server.call(PAY, 5).await, Err(RpcError::Unavailable));
+    assert_eq!(server.call(Call { user: "bob", ..PAY }, 5).await, Ok(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_runs_while_the_store_is_down_although_handlers_fail_open() {
+    let replica = Service::default().replica();
+    replica.link.down(Fault::Fail);
+    replica.send("/", "x").await.assert_fresh(201);
+    let server = Server {
+        runtime: replica.runtime,
+        runs: Runs::default(),
+    };
+    assert_eq!(server.call(PAY, 5).await, Err(RpcError::Unavailable));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_finishes_a_running_call_and_leaves_a_late_one_to_another_replica() {
+    let service = Service::default();
+    let (stopping, other) = (Server::of(&service), Server::of(&service));
+    let takes = SECOND * 10;
+    stopping.begin(Call { takes, ..PAY }, 5).await.abort();
+    let shutdown = Shutdown::begin(&stopping.runtime).await;
+    let late = Call { key: "late", ..PAY };
+    let rejected = stopping.call(late, 5).await;
+    assert_eq!(rejected, Err(RpcError::Unavailable));
+    assert_eq!(other.call(late, 5).await, Ok(2));
+    shutdown.end_server().await.unwrap();
+    assert_eq!(other.call(PAY, 5).await, Ok(1));
+}
