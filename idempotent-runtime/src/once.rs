@@ -79,7 +79,9 @@ where
             match admit(&request).await {
                 // `Detached` lets the work finish even if this future is dropped.
                 Admission::Run(lease) => Detached::new(run(request, lease, self.work)).await,
-                Admission::Replay(record) => read(key, record.body()),
+                Admission::Replay(record) => {
+                    read(key, record.body()).ok_or(OnceError::ResultUnavailable)
+                }
                 Admission::Reject(Rejection::InFlight) => Err(OnceError::StillRunning),
                 Admission::Reject(_) => Err(OnceError::StoreUnavailable),
             }
@@ -98,9 +100,7 @@ pub(crate) fn storage_key(name: &str) -> StorageKey {
     scope(name).digest(None)
 }
 
-/// Runs the work and stores its result as JSON. The first caller also gets the value as read back
-/// from this JSON, so a type that does not survive storing fails in its first test.
-pub(crate) async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, E>>>(
+async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, E>>>(
     request: Arc<Request>,
     mut lease: Lease,
     work: impl FnOnce() -> Fut,
@@ -112,6 +112,17 @@ pub(crate) async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output =
             return Err(OnceError::Failed(error));
         }
     };
+    let stored = store(&request, lease, value).await;
+    stored.ok_or(OnceError::ResultUnavailable)
+}
+
+/// Stores the result of the work as JSON. The first caller also gets the value as read back from
+/// this JSON, so a type that does not survive storing fails in its first test.
+pub(crate) async fn store<T: Serialize + DeserializeOwned>(
+    request: &Request,
+    mut lease: Lease,
+    value: T,
+) -> Option<T> {
     lease.record_success(StatusCode::OK, Box::default());
     let limit = request.engine.settings.max_response_bytes;
     let json = serde_json::to_vec(&value)
@@ -125,10 +136,8 @@ pub(crate) async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output =
     }
 }
 
-pub(crate) fn read<T: DeserializeOwned, E>(
-    key: StorageKey,
-    json: Option<&Bytes>,
-) -> Result<T, OnceError<E>> {
+/// Returns `None`, and logs why, if the result is not available.
+pub(crate) fn read<T: DeserializeOwned>(key: StorageKey, json: Option<&Bytes>) -> Option<T> {
     let Some(json) = json else {
         tracing::error!(
             %key,
@@ -136,17 +145,17 @@ pub(crate) fn read<T: DeserializeOwned, E>(
              or slow when the work ended. Otherwise return a value that can be written as JSON \
              within `max_response_bytes`"
         );
-        return Err(OnceError::ResultUnavailable);
+        return None;
     };
-    serde_json::from_slice(json).map_err(|error| {
+    let result = serde_json::from_slice(json).inspect_err(|error| {
         tracing::error!(
             %key,
-            error = %describe_json_error(&error),
+            error = %describe_json_error(error),
             "the result of `once` or `handle_rpc` cannot be read back from its JSON: change its \
              type so that it can"
         );
-        OnceError::ResultUnavailable
-    })
+    });
+    result.ok()
 }
 
 /// Why [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once) returned no result.

@@ -1,15 +1,15 @@
 //! Calls of gRPC methods, JSON-RPC methods, MCP tools and GraphQL mutations that take effect once.
 //! See [`handle_rpc`](crate::IdempotencyRuntime::handle_rpc) and [the guide](crate::guide::rpc).
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     detached::Detached,
-    engine::{Admission, Engine, Policy, Rejection, Request, StoreClaim, admit},
+    engine::{Admission, Engine, Lease, Policy, Rejection, Request, StoreClaim, admit},
     key::{Comparison, Fingerprint, IdempotencyKey, Part, Scope, Subject},
-    once::{self, OnceError},
+    once,
 };
 
 /// Validates a call, and computes its storage key and its fingerprint. Both are stored formats.
@@ -60,18 +60,33 @@ where
     E: Send + 'static,
     Fut: Future<Output = Result<T, E>> + Send + 'static,
 {
-    let result = match admit(&request).await {
+    match admit(&request).await {
         // `Detached` lets the work finish even if the client cancels the call.
-        Admission::Run(lease) => Detached::new(once::run(request, lease, work)).await,
-        Admission::Replay(record) => once::read(request.key, record.body()),
-        Admission::Reject(Rejection::KeyReused) => return Err(RpcError::KeyReused),
-        Admission::Reject(Rejection::InFlight) => return Err(RpcError::StillRunning),
-        Admission::Reject(_) => return Err(RpcError::Unavailable),
+        Admission::Run(lease) => Detached::new(run(request, lease, work)).await,
+        Admission::Replay(record) => {
+            once::read(request.key, record.body()).ok_or(RpcError::ResultUnavailable)
+        }
+        Admission::Reject(Rejection::KeyReused) => Err(RpcError::KeyReused),
+        Admission::Reject(Rejection::InFlight) => Err(RpcError::StillRunning),
+        Admission::Reject(_) => Err(RpcError::Unavailable),
+    }
+}
+
+async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, E>>>(
+    request: Arc<Request>,
+    mut lease: Lease,
+    work: impl FnOnce() -> Fut,
+) -> Result<T, RpcError<E>> {
+    let result = match request.watch(pin!(work())).await {
+        Ok(value) => once::store(&request, lease, value).await,
+        Err(error) => match lease.release().await {
+            // This run had lost its claim, and a duplicate has succeeded. After an error, the
+            // client could repeat the operation with a new key.
+            Some(record) => once::read(request.key, record.body()),
+            None => return Err(RpcError::Failed(error)),
+        },
     };
-    result.map_err(|error| match error {
-        OnceError::Failed(error) => RpcError::Failed(error),
-        _ => RpcError::ResultUnavailable,
-    })
+    result.ok_or(RpcError::ResultUnavailable)
 }
 
 /// Why [`handle_rpc`](crate::IdempotencyRuntime::handle_rpc) returned no result.

@@ -4,7 +4,12 @@
 use std::{collections::HashMap, time::Duration};
 
 use idempotent_runtime::{IdempotencyRuntime, Subject, rpc::RpcError, testing::Fault};
-use idempotent_tests::{http::Runs, service::Service, shutdown::Shutdown};
+use idempotent_tests::{
+    http::Runs,
+    log::Log,
+    service::{LEASE, Service},
+    shutdown::Shutdown,
+};
 use serde::Serialize;
 use tokio::{
     task::JoinHandle,
@@ -157,4 +162,35 @@ async fn a_shutdown_finishes_a_running_call_and_leaves_a_late_one_to_another_rep
     assert_eq!(other.call(late, 5).await, Ok(2));
     shutdown.end_server().await.unwrap();
     assert_eq!(other.call(PAY, 5).await, Ok(1));
+}
+
+/// After an error, the client could pay again with a new key.
+#[tokio::test(start_paused = true)]
+async fn a_call_that_fails_after_losing_its_claim_gets_the_result_of_its_duplicate() {
+    let service = Service::default();
+    let (stalled, healthy) = (service.replica(), Server::of(&service));
+    let work = async |_| {
+        sleep(LEASE * 3).await;
+        Err("no funds")
+    };
+    let ann = Subject::new("ann");
+    let first = stalled.runtime.handle_rpc("Pay", &ann, "k", 5, work);
+    let duplicate = async {
+        sleep(SECOND / 10).await;
+        stalled.link.down(Fault::Fail);
+        let reply = healthy.call(PAY, 5).await;
+        stalled.link.heal();
+        reply
+    };
+    let replies: (Reply, Reply) = tokio::join!(first, duplicate);
+    assert_eq!(replies, (Ok(1), Ok(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_hangs_is_logged() {
+    let (log, _guard) = Log::begin();
+    let server = Server::of(&Service::default());
+    let takes = LEASE * 11;
+    assert_eq!(server.call(Call { takes, ..PAY }, 5).await, Ok(1));
+    assert_eq!(log.with("WARN").len(), 1, "{:?}", log.with(""));
 }
