@@ -30,8 +30,9 @@ pub enum Verdict {
     Store,
     /// The handler has taken no effect. The key is free again, and a retry runs the handler.
     ///
-    /// Also use this verdict to [pass on](crate::guide::existing_service#checklist) another
-    /// service's response that has the header `X-Idempotent-Unfinished`. `Store` removes that header.
+    /// This verdict keeps an `X-Idempotent-Unfinished` header that the handler passes on from
+    /// another service, and `Store` removes it. Each retry then calls that service again, so read
+    /// [which key the handler must send](crate::guide::existing_service#checklist).
     Release,
     /// The outcome is unknown, for example because a payment provider has not answered. The store
     /// keeps a record of this for a week. Meanwhile, retries get a 409 until an operator

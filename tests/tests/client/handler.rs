@@ -96,7 +96,11 @@ async fn a_recorded_error_is_final() {
 
 /// Passes on the status and the headers of another service.
 async fn forward(State(url): State<String>) -> Response {
-    let response = client(quick()).post(url).send().await.unwrap();
+    // Each run for one request must send the same key. These tests have only one request.
+    let request = client(quick())
+        .post(url)
+        .header("idempotency-key", "forwarded");
+    let response = request.send().await.unwrap();
     (response.status(), response.headers().clone()).into_response()
 }
 
