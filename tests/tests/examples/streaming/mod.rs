@@ -6,10 +6,9 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_tests::{example::is_replay, wait::eventually};
-use reqwest::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
 use self::service::{Replica, Service, chat};
 
@@ -206,21 +205,69 @@ async fn an_abandoned_request_counts_towards_the_limit_until_it_is_debited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_beyond_the_limit_waits_until_another_one_is_closed() {
-    let service = Service::new().await;
-    let replica = service.replica("--max-connections 1").await;
-    let idle = TcpStream::connect(replica.url.trim_start_matches("http://"));
-    let idle = idle.await.unwrap();
-    let mut balance = pin!(replica.balance());
-    assert!(timeout(Duration::from_secs(1), &mut balance).await.is_err());
-    drop(idle);
-    assert_eq!(balance.await, 1000);
+async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
+    let service = Service::with_max_connections(40);
+    let replica = service.replica(SLOW).await;
+    // The lock makes the debits overlap, so that each needs its own connection.
+    let lock = service.block_debits().await;
+    assert!(service.debits().await.is_empty());
+    let mut streams = Vec::new();
+    for _ in 0..8 {
+        streams.push(replica.stream(None, &"word ".repeat(30)).await);
+    }
+    let _taken = service.take_free_connections().await;
+    for events in &mut streams {
+        for _ in 0..30 {
+            events.next().await.unwrap();
+        }
+    }
+    lock.rollback().await.unwrap();
+    for events in streams {
+        assert_eq!(events.answer().await.end, "[DONE]");
+    }
+    assert_eq!(service.debits().await, [30; 8]);
+}
 
-    // This client would keep its connection alive.
-    let client = Client::builder().no_proxy().build().unwrap();
-    let response = client.get(&replica.url).send().await.unwrap();
-    response.bytes().await.unwrap();
-    assert_eq!(replica.balance().await, 1000);
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_lacks_one_connection_for_its_debits_does_not_start() {
+    // The other pool has one connection at that time.
+    let service = Service::with_max_connections(20);
+    let exit = service.spawn(FAST).wait_with_output();
+    let output = timeout(Duration::from_mins(1), exit).await;
+    let output = output.expect("the replica has started").unwrap();
+    assert!(!output.status.success() && output.stdout.is_empty());
+    let log = service.log();
+    assert!(log.contains("`max_connections`"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_replica_replaces_the_connections_that_its_debits_have_lost() {
+    let service = Service::new().await;
+    let _replica = service.replica(FAST).await;
+    let close = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity
+                 WHERE datname = current_database() AND pid <> pg_backend_pid()";
+    assert!(service.count(close).await >= 20);
+    let sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database()";
+    let has_replaced_some = async || service.count(sessions).await >= 5;
+    eventually("the replica has reconnected", has_replaced_some).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_content_of_a_message_may_be_a_list_of_parts_or_missing() {
+    let service = Service::new().await;
+    let replica = service.replica(FAST).await;
+    let parts = json!([{ "type": "text", "text": "1 " }, { "type": "text", "text": "2" }]);
+    let body = json!({ "messages": [
+        { "role": "assistant", "content": null, "tool_calls": [] },
+        { "role": "assistant", "tool_calls": [] },
+        { "role": "user", "content": [{ "type": "image_url", "image_url": {} }] },
+        { "role": "user", "content": parts },
+    ] });
+    let response = replica.post("ada", KEY).json(&body).send().await.unwrap();
+    assert_eq!(response.status(), 200);
+    let answer: Value = response.json().await.unwrap();
+    assert_eq!(answer["choices"][0]["message"]["content"], "1 2");
+    assert_eq!(service.debits().await, [2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,55 +1,88 @@
 //! Replicas of the example, their database, and a client that reads their events.
 
-use std::{fs, process::Stdio, time::Duration};
+use std::{any::Any, fs, process::Stdio, time::Duration};
 
 use idempotent_tests::{
     example::{address, binary, send_signal},
-    postgres::PostgresDatabase,
+    postgres::{PostgresDatabase, PostgresServer},
     wait::eventually,
 };
 use reqwest::{Client, RequestBuilder, Response};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sqlx::{PgPool, Postgres, Transaction};
+use sqlx::{Connection as _, PgConnection, PgPool, Postgres, Transaction};
 use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 
 pub(super) struct Service {
     pool: PgPool,
-    database: PostgresDatabase,
+    url: String,
     /// All replicas append to this file.
     log: NamedTempFile,
+    _database: Box<dyn Any>,
 }
 
 impl Service {
     pub(super) async fn new() -> Self {
         let database = PostgresDatabase::new().await;
+        Self::on(database.pool(2), database.url().to_owned(), database)
+    }
+
+    /// A service with a server of its own.
+    pub(super) fn with_max_connections(limit: u32) -> Self {
+        let server = PostgresServer::with(&["fsync = off", &format!("max_connections = {limit}")]);
+        Self::on(server.pool(2), server.url(), server)
+    }
+
+    fn on(pool: PgPool, url: String, database: impl Any) -> Self {
         Self {
-            pool: database.pool(2),
-            database,
+            pool,
+            url,
             log: NamedTempFile::new().unwrap(),
+            _database: Box::new(database),
         }
     }
 
     /// `args` are separated by spaces.
-    pub(super) async fn replica(&self, args: &str) -> Replica {
+    pub(super) fn spawn(&self, args: &str) -> Child {
         let log = fs::File::options().append(true).open(self.log.path());
-        let mut process = Command::new(binary("streaming"))
+        Command::new(binary("streaming"))
             .args(["--listen", "127.0.0.1:0"])
             .args(args.split(' '))
-            .env("DATABASE_URL", self.database.url())
+            .env("DATABASE_URL", &self.url)
             .stdout(Stdio::piped())
             .stderr(log.unwrap())
             .kill_on_drop(true)
             .spawn()
-            .unwrap();
+            .unwrap()
+    }
+
+    pub(super) async fn replica(&self, args: &str) -> Replica {
+        let mut process = self.spawn(args);
         let url = address(&mut process).await;
         Replica { process, url }
     }
 
+    pub(super) fn log(&self) -> String {
+        fs::read_to_string(self.log.path()).unwrap()
+    }
+
     pub(super) fn model_calls(&self) -> usize {
-        let log = fs::read_to_string(self.log.path()).unwrap();
-        log.matches("the model is called").count()
+        self.log().matches("the model is called").count()
+    }
+
+    /// Opens connections until the server rejects one.
+    pub(super) async fn take_free_connections(&self) -> Vec<PgConnection> {
+        let mut taken = Vec::new();
+        while let Ok(connection) = PgConnection::connect(&self.url).await {
+            taken.push(connection);
+        }
+        taken
+    }
+
+    /// The number of rows that a `SELECT` returns.
+    pub(super) async fn count(&self, sql: &'static str) -> usize {
+        sqlx::query(sql).fetch_all(&self.pool).await.unwrap().len()
     }
 
     /// The credits of each debit.
@@ -93,7 +126,7 @@ impl Service {
 
 pub(super) struct Replica {
     process: Child,
-    pub(super) url: String,
+    url: String,
 }
 
 impl Replica {
