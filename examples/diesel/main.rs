@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::{BoxError, Json, Router, extract::State, http::StatusCode, routing::post};
 use diesel::{Insertable, Queryable, sql_types::Text};
 use diesel_async::{
-    AsyncConnection as _, AsyncPgConnection, RunQueryDsl as _,
+    AsyncConnection as _, AsyncPgConnection, RunQueryDsl as _, SimpleAsyncConnection as _,
     pooled_connection::{AsyncDieselConnectionManager, deadpool},
 };
 use idempotent_runtime::{
@@ -25,9 +25,13 @@ use self::schema::orders;
 
 type Pool = deadpool::Pool<AsyncPgConnection>;
 
-const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS orders (
-    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-    item text NOT NULL)";
+/// Without the lock, one of two replicas that start together would fail.
+const SCHEMA: &str = "
+    SELECT pg_advisory_xact_lock(0);
+    CREATE TABLE IF NOT EXISTS orders (
+        id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        item text NOT NULL
+    )";
 
 mod schema {
     diesel::table! {
@@ -89,7 +93,7 @@ async fn place_order(
 async fn app(url: &str) -> Result<(Router, IdempotencyRuntime), BoxError> {
     let pool = Pool::builder(AsyncDieselConnectionManager::new(url)).build()?;
     let mut connection = pool.get().await?;
-    diesel::sql_query(SCHEMA).execute(&mut connection).await?;
+    connection.batch_execute(SCHEMA).await?;
 
     // The store must be in the same database. It opens its own connections.
     let store = PostgresStore::connect(url, "diesel-orders").await?;

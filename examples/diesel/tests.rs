@@ -7,7 +7,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{keyed, send},
-    postgres::{PostgresDatabase, steal_claims_on_insert},
+    postgres::{PostgresDatabase, delay_new_tables, steal_claims_on_insert},
 };
 
 use crate::app;
@@ -54,4 +54,12 @@ async fn a_request_that_has_lost_its_claim_writes_nothing() {
     let failed = send(&app, keyed("/orders", "k", TEA)).await;
     failed.assert_fresh(500);
     assert_eq!(ordered_items(&database).await, [""; 0]);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn two_replicas_can_start_together_on_an_empty_database() {
+    let database = PostgresDatabase::new().await;
+    delay_new_tables(&database).await;
+    drop(tokio::join!(start(&database), start(&database)));
 }

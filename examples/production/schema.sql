@@ -1,3 +1,6 @@
+-- Without this lock, one of two migrations that run together would fail.
+SELECT pg_advisory_xact_lock(0);
+
 CREATE TABLE IF NOT EXISTS accounts (
     id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     -- In HTTP Basic authentication, a colon ends the name.

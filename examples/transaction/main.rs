@@ -20,11 +20,14 @@ use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, Tx, idempote
 use sqlx::{PgPool, Postgres};
 use tower::ServiceExt;
 
-const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS orders (
-    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-    customer BIGINT NOT NULL,
-    item TEXT NOT NULL
-)";
+/// Without the lock, one of two replicas that start together would fail.
+const SCHEMA: &str = "
+    SELECT pg_advisory_xact_lock(0);
+    CREATE TABLE IF NOT EXISTS orders (
+        id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        customer BIGINT NOT NULL,
+        item TEXT NOT NULL
+    )";
 
 /// Your authentication middleware inserts this value, after it has verified a credential.
 #[derive(Clone)]

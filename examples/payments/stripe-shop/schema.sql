@@ -1,3 +1,6 @@
+-- Without this lock, one of two migrations that run together would fail.
+SELECT pg_advisory_xact_lock(0);
+
 CREATE TABLE IF NOT EXISTS accounts (
     id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     -- In HTTP Basic authentication, a colon ends the name.
@@ -26,10 +29,11 @@ CREATE TABLE IF NOT EXISTS orders (
     secret_requests BIGINT NOT NULL DEFAULT 0,
     -- The partial refunds that have begun, and have not succeeded yet.
     refunding_cents BIGINT NOT NULL DEFAULT 0,
-    refunded_cents BIGINT NOT NULL DEFAULT 0
+    refunded_cents BIGINT NOT NULL DEFAULT 0,
+    -- The index for a customer's orders. A `CREATE INDEX IF NOT EXISTS` would lock the table at each
+    -- migration, even if the index exists, and the writes of all replicas would wait.
+    UNIQUE (customer, id)
 );
-
-CREATE INDEX IF NOT EXISTS orders_of_customer ON orders (customer, id);
 
 -- The consumer of the event `order.shipped` writes here.
 CREATE TABLE IF NOT EXISTS notifications (

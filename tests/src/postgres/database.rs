@@ -334,3 +334,19 @@ pub async fn delay_commits(pool: &PgPool, by: Duration) {
     );
     run(pool, triggers).await.expect("triggers");
 }
+
+/// Makes the creation of the table `orders` or `debits` take a second, so that two overlap.
+///
+/// # Panics
+///
+/// The trigger cannot be created.
+pub async fn delay_new_tables(database: &PostgresDatabase) {
+    let sql = "CREATE FUNCTION delay_new_table() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM pg_sleep(1) FROM pg_event_trigger_ddl_commands()
+            WHERE command_tag = 'CREATE TABLE'
+                AND object_identity IN ('public.orders', 'public.debits');
+        END $$;
+        CREATE EVENT TRIGGER delay_new_table ON ddl_command_end EXECUTE FUNCTION delay_new_table()";
+    let created = run(&database.pool(1), sql.to_owned()).await;
+    created.expect("the trigger is created");
+}

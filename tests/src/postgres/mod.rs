@@ -6,8 +6,8 @@ mod server;
 
 pub use self::{
     database::{
-        PARTITIONS, PostgresDatabase, delay_commits, proxied, steal_claims_on_insert,
-        with_acquire_timeout,
+        PARTITIONS, PostgresDatabase, delay_commits, delay_new_tables, proxied,
+        steal_claims_on_insert, with_acquire_timeout,
     },
     server::PostgresServer,
 };

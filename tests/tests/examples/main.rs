@@ -16,6 +16,7 @@ mod shutdown;
 mod signal;
 mod production;
 mod streaming;
+mod schemas;
 mod orders;
 mod databases;
 mod storm;
