@@ -21,7 +21,11 @@ mod standard_webhooks;
 #[cfg(test)]
 mod tests;
 
-use std::{env, net::Ipv4Addr, time::Duration};
+use std::{
+    env,
+    net::Ipv4Addr,
+    time::{Duration, SystemTime},
+};
 
 use axum::{
     BoxError, Extension, Router,
@@ -76,7 +80,7 @@ fn app(webhooks: Router) -> Result<(Router, [IdempotencyRuntime; 2]), BoxError> 
     // needs a store that survives a restart.
     let runtime = IdempotencyRuntime::in_memory(Caller::shared());
     let nightly = async |Extension(runtime): Extension<IdempotencyRuntime>| {
-        nightly::nightly_report(&runtime)
+        nightly::nightly_report(&runtime, SystemTime::now())
             .await
             .map_or_else(|error| error.to_string(), |lines| lines.to_string())
     };

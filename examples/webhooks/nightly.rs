@@ -11,23 +11,27 @@ use std::{
 
 use idempotent_runtime::{IdempotencyRuntime, once::OnceError};
 
-/// Builds the report of a day, and returns the number of its lines. All replicas get the same
-/// number.
+/// The job is due at 23:00 UTC.
+const DUE_AT: Duration = Duration::from_hours(23);
+/// A timer can fire a little early, and the clocks of replicas differ.
+const MARGIN: Duration = Duration::from_mins(5);
+
+/// Builds the report that was last due, and returns the number of its lines. Pass
+/// `SystemTime::now()` as `now`.
 ///
 /// # Errors
 ///
 /// If the report could not be built, the next replica tries again, also one that waits already.
 pub(crate) async fn nightly_report(
     runtime: &IdempotencyRuntime,
+    now: SystemTime,
 ) -> Result<u64, OnceError<io::Error>> {
-    let today = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
-        / 86_400;
-    let key = format!("nightly-report/{today}");
+    // The day on which the job was last due, counted from 1970.
+    let since_first_run = (now + MARGIN).duration_since(UNIX_EPOCH + DUE_AT);
+    let day = since_first_run.unwrap_or_default().as_secs() / 86_400;
+    let key = format!("nightly-report/{day}");
     let retention = Duration::from_hours(48);
-    runtime.once(&key, retention, move || build(today)).await
+    runtime.once(&key, retention, move || build(day)).await
 }
 
 async fn build(day: u64) -> io::Result<u64> {

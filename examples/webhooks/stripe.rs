@@ -5,7 +5,8 @@
 //!
 //! Stripe retries an event for three days, and its record is kept for a week. **A manual resend
 //! after a week runs the handler again**, and Stripe allows one for 30 days. If that must not
-//! repeat the effect, also write the event id into a unique column of your own table.
+//! repeat the effect, also write the event id into a unique column of your own table, in the same
+//! transaction as the work. Otherwise a retry can find the id of work that has failed, and skip it.
 //!
 //! Events can arrive in any order. Two events with different ids can report the same change, and
 //! then both run. Give each endpoint its own route and secret, also the one for Stripe Connect.

@@ -220,3 +220,20 @@ async fn the_checkout_and_the_job_run_once() {
     );
     assert_eq!(one.2, two.2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_start_during_the_day_does_not_run_the_job_of_that_night() {
+    let runtime = IdempotencyRuntime::in_memory(Caller::shared());
+    // The stand-in for the report returns its day.
+    for (day, hour, minute, report) in [
+        (100, 10, 0, 99),
+        (100, 22, 58, 100),
+        (100, 23, 0, 100),
+        (101, 0, 30, 100),
+        (101, 23, 0, 101),
+    ] {
+        let now = UNIX_EPOCH + Duration::from_mins((day * 24 + hour) * 60 + minute);
+        let built = nightly::nightly_report(&runtime, now).await.unwrap();
+        assert_eq!(built, report, "day {day}, {hour}:{minute}");
+    }
+}

@@ -34,8 +34,9 @@ pub enum Verdict {
     /// another service, and `Store` removes it. Each retry then calls that service again, so read
     /// [which key the handler must send](crate::guide::existing_service#checklist).
     Release,
-    /// The outcome is unknown, for example because a payment provider has not answered. The store
-    /// keeps a record of this for a week. Meanwhile, retries get a 409 until an operator
+    /// The [outcome is unknown](crate::guide::recipes#unknown-outcomes), for example after a
+    /// timeout, a broken connection or a payment provider's 5xx. The store keeps a record of this
+    /// for a week. Meanwhile, retries get a 409 until an operator
     /// [decides](crate::operator::OperatorHandle::decide) the outcome, which needs the `operator`
     /// feature. If the handler has a transaction, the transaction is committed, so that the
     /// database shows what was tried.

@@ -1,8 +1,8 @@
 //! The queries. The library does not see them, so any data layer can take their place.
 //!
-//! A write of the workflow can run twice. It can also time out, and still commit after later steps.
-//! So each write names the state that it expects, and no row ever returns to an earlier state.
-//! A missing row is an error, so that the step is tried again.
+//! A write of the workflow can run twice. It can also time out or lose its connection, and still
+//! commit after later steps. So each write names the state that it expects, and no row ever returns
+//! to an earlier state. A missing row is an error, so that the step is tried again.
 
 use sqlx::{PgPool, Result, Row};
 

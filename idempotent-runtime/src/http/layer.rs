@@ -65,7 +65,9 @@ use crate::{
 /// | `#[idempotent]` | a handler. Only the attribute has `key`, `compare`, `subject` and `transaction` |
 /// | `IdempotencyLayer` | a closure, a generated HTTP router, or routes with a layer that commits their transaction |
 ///
-/// - Add the layer with `route_layer`, so that it sees only requests that have a route.
+/// - Add the layer with `route_layer`, so that it sees only requests that have a route. **That
+///   leaves a `fallback` handler unprotected, and nothing is logged.** To protect a fallback, add
+///   both this layer and your authentication with `layer`, after the fallback.
 /// - Timeouts, compression, body limits and `CatchPanicLayer` belong outside: see
 ///   [the order of layers](crate::guide::layers).
 /// - By default a 2xx is stored. A 408 or 504 is an unknown outcome, because the handler may have
@@ -198,7 +200,9 @@ impl IdempotencyLayer {
     ///
     /// **Your function also decides the verdict for a 408 and a 504**, which can mean that a
     /// timeout has cancelled the handler halfway. Return `Verdict::Release` for these statuses only
-    /// if it is safe to run such a handler again.
+    /// if it is safe to run such a handler again. Any other 5xx can hide an effect too, if the
+    /// handler returns it after a failed call or write: see
+    /// [unknown outcomes](crate::guide::recipes#unknown-outcomes).
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict};
@@ -207,7 +211,8 @@ impl IdempotencyLayer {
     /// let layer = IdempotencyLayer::new(runtime);
     /// let layer = layer.verdict(|response| match response.status.as_u16() {
     ///     200..=299 | 303 => Verdict::Store,
-    ///     408 | 504 => Verdict::OutcomeUnknown,
+    ///     // A handler that knows that it had no effect adds `Verdict::Release` to its 5xx.
+    ///     408 | 500..=599 => Verdict::OutcomeUnknown,
     ///     _ => Verdict::Release,
     /// });
     /// # drop(layer);

@@ -409,9 +409,10 @@ impl RuntimeBuilder {
     ///
     /// Use this if a status such as 402 is a final result. The `verdict` option of a handler or a
     /// layer replaces this function, and so does a [`Verdict`] in the response. Whatever this
-    /// function returns, an
-    /// [`Err` without a status](macro@crate::idempotent#errors-without-a-status) is not stored, and
-    /// neither is a 408 or 504 from inside an [`IdempotencyLayer`](crate::IdempotencyLayer).
+    /// function returns, a 408 or 504 from inside an [`IdempotencyLayer`](crate::IdempotencyLayer)
+    /// is not stored, and neither is an
+    /// [`Err` without a status](macro@crate::idempotent#errors-without-a-status) that the attribute
+    /// recognizes. Behind the layer, such an `Err` looks like any other 200, and is stored.
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict};

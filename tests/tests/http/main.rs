@@ -9,6 +9,7 @@
 mod setup;
 mod key;
 mod key_argument;
+mod key_recipes;
 mod layer;
 mod protocol;
 mod caller;

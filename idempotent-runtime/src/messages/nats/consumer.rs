@@ -228,10 +228,17 @@ impl NatsSubscription {
     /// The function must return the same id for each delivery of a message, and different ids for
     /// different messages. An id with whitespace around it counts as missing.
     ///
-    /// ```
-    /// # fn id(nats: idempotent_runtime::messages::NatsSubscription) -> idempotent_runtime::messages::NatsSubscription {
-    /// nats.message_id(|message| message.header("ce-id").map(str::to_owned))
-    /// # }
+    /// For example, the `ce-id` of a CloudEvent is unique only together with its `ce-source`. With
+    /// `ce-id` alone, a second producer's event `1` would be skipped as a duplicate. So pass this
+    /// function. If its result has more than 255 bytes, the message becomes a dead letter.
+    ///
+    /// ```rust,ignore
+    /// // From tests/tests/brokers/nats/consume.rs
+    /// fn cloud_event_id(message: &RawMessage<'_>) -> Option<String> {
+    ///     let parts = [message.header("ce-source")?, message.header("ce-id")?];
+    ///     let is_complete = parts.iter().all(|part| !part.trim().is_empty());
+    ///     is_complete.then(|| serde_json::json!(parts).to_string())
+    /// }
     /// ```
     #[must_use]
     pub fn message_id(

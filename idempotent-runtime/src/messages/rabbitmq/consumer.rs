@@ -57,8 +57,10 @@ const MAX_STUCK_SIZE: u32 = 64 << 20;
 const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 const UNREADABLE_MESSAGE: &str = "a message cannot be read, and has closed the connection. Probably a \
     property such as `correlation_id` or `message_id`, or the name of a header, is not UTF-8: let its \
-    producer send text. A quorum queue makes it a dead letter after 20 deliveries. A classic queue \
-    stands still until you remove the message";
+    producer send text. A quorum queue that this library has created makes it a dead letter after 20 \
+    deliveries. Any other quorum queue drops it at its delivery limit, unless the queue has a \
+    dead-letter exchange. A queue without such a limit, such as a classic queue, stalls until you remove \
+    the message";
 
 /// A RabbitMQ queue whose messages a [`Consumer`] handles. Needs RabbitMQ 3.10 or later.
 ///
@@ -86,8 +88,9 @@ const UNREADABLE_MESSAGE: &str = "a message cannot be read, and has closed the c
 ///                 └────────── after a backoff ─────────────────────┘
 /// ```
 ///
-/// Missing queues are created. Existing queues are [checked](crate::guide::servers#rabbitmq), but
-/// not changed. All names begin with the
+/// Missing queues are created. Existing queues are not changed, and
+/// [can drop messages](crate::guide::servers#permissions-and-queues) that the queues of this library
+/// would keep as dead letters. All names begin with the
 /// [`endpoint_prefix`](crate::messages::MessageBusSettings::endpoint_prefix).
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were

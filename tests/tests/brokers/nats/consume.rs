@@ -5,7 +5,9 @@ use std::{fs, future::pending, ops::Range, time::Duration};
 use async_nats::jetstream::consumer::{DeliverPolicy, Info, pull};
 use idempotent_runtime::{
     ErrorKind,
-    messages::{Failure, Message, NatsOptions, NatsPublisher, NatsSubscription, Publisher as _},
+    messages::{
+        Failure, Message, NatsOptions, NatsPublisher, NatsSubscription, Publisher as _, RawMessage,
+    },
 };
 use idempotent_tests::{log::Log, nats::NatsServer, tls::file, wait::eventually};
 use tokio::time::sleep;
@@ -341,4 +343,31 @@ async fn lose_the_end_of_the_stream(new_events: usize) {
     payments.until_handled(5 + new_events).await;
     running.end().await;
     assert_eq!(payments.items().await.len(), 5 + new_events);
+}
+
+fn cloud_event_id(message: &RawMessage<'_>) -> Option<String> {
+    let parts = [message.header("ce-source")?, message.header("ce-id")?];
+    let is_complete = parts.iter().all(|part| !part.trim().is_empty());
+    is_complete.then(|| serde_json::json!(parts).to_string())
+}
+
+#[tokio::test]
+async fn cloud_events_of_two_producers_may_have_the_same_id() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let source = broker.source("billing").message_id(cloud_event_id);
+    let running = Running::start(source, consumer);
+    for (source, id, item) in [
+        ("/shop", "1", "tea"),
+        ("/shop", "1", "duplicate"),
+        ("/till", "1", "coffee"),
+        ("/till", "2", "water"),
+    ] {
+        let message = Message::new("", PAID, paid(item)).header("ce-source", source);
+        broker.send(&message.header("ce-id", id)).await;
+    }
+    let is_last_handled = async || payments.items().await.contains(&"water".to_owned());
+    eventually("the last event is handled", is_last_handled).await;
+    running.end().await;
+    assert_eq!(payments.items().await, ["coffee", "tea", "water"]);
 }
