@@ -6,7 +6,8 @@ use std::{panic::AssertUnwindSafe, time::Duration};
 
 use axum::{
     Extension, Json, Router,
-    extract::Request,
+    body::Body,
+    extract::{Request, State},
     http::{HeaderName, Method, StatusCode},
     middleware::map_response,
     response::{IntoResponse as _, Redirect, Response},
@@ -185,4 +186,37 @@ async fn mistakes_in_the_route_are_explained() {
     ] {
         assert_explains(app(route), request(), explanation).await;
     }
+}
+
+type Orders = Runs;
+
+fn routes(orders: Orders) -> Router {
+    #[idempotent]
+    async fn create_order(State(orders): State<Orders>, item: String) -> (StatusCode, String) {
+        (
+            StatusCode::CREATED,
+            format!("order {}: {item}", orders.add()),
+        )
+    }
+    let routes = Router::new().route("/orders", post(create_order));
+    routes.with_state(orders)
+}
+
+/// The guide's page on testing shows this test.
+#[tokio::test]
+async fn duplicates_create_one_order() {
+    let orders = Orders::default();
+    let runtime = IdempotencyRuntime::in_memory(Caller::authorization());
+    // `routes` is your real router, with its authentication.
+    let app = routes(orders.clone()).layer(Extension(runtime));
+    let request = Request::post("/orders")
+        .header("Authorization", "Bearer demo")
+        .header("Idempotency-Key", "order-1")
+        .body(Body::from("tea"))
+        .unwrap();
+
+    let response = assert_idempotent(app, request).await;
+
+    assert_eq!(response.status(), 201);
+    assert_eq!(orders.count(), 1);
 }
