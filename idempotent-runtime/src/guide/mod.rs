@@ -57,6 +57,10 @@ pub mod errors {}
 pub mod clients {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("web_module.md")]
+pub mod web_module {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("settings.md")]
 pub mod settings {}
 
