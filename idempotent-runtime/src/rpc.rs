@@ -91,14 +91,17 @@ async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, 
 
 /// Why [`handle_rpc`](crate::IdempotencyRuntime::handle_rpc) returned no result.
 ///
-/// Except for `Failed`, which shows your own error, the messages contain no data of any call, so
-/// you can send them to the client. [The guide](crate::guide::rpc#errors) has the gRPC status for
-/// each variant.
+/// Except for `Failed` and `Misconfigured`, the messages are written for the client, and contain no
+/// data of any call. [The guide](crate::guide::rpc#errors) has the gRPC status for each variant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RpcError<E> {
-    /// The work has failed with this error. The key is free, so the next call runs the work again,
-    /// with any input. That can be a duplicate that is already waiting.
+    /// The work has failed with this error, and this call has released the key. The next call runs
+    /// the work again, with any input.
+    ///
+    /// Another attempt with the same key can still succeed: a duplicate that was waiting, or one
+    /// that took the key over while this process stalled. If the library finds the result of such a
+    /// duplicate when it releases the key, it returns that result instead of this error.
     #[error("{0}")]
     Failed(E),
     /// This call did not run the work, because its key breaks the rules of the attribute's
