@@ -32,13 +32,18 @@ impl Event {
 #[idempotent(required, key = event.key())]
 async fn handle_event(Json(event): Json<Event>) {}
 
+#[derive(Deserialize)]
+struct Notification {
+    id: String,
+}
+
 fn digest_of(id: &str) -> Option<String> {
     let is_blank = id.trim().is_empty();
     (!is_blank).then(|| hex::encode(Sha256::digest(id)))
 }
 
-#[idempotent(required, key = digest_of(&event.id))]
-async fn handle_long_id(Json(event): Json<Event>) {}
+#[idempotent(required, key = digest_of(&notification.id))]
+async fn handle_notification(Json(notification): Json<Notification>) {}
 
 async fn assert_outcomes(route: MethodRouter, events: &[(&str, Outcome)]) {
     let routes = Router::new().route("/", route);
@@ -70,12 +75,12 @@ async fn two_events_never_share_a_key_that_is_built_from_several_fields() {
 
 #[tokio::test]
 async fn a_blank_id_has_no_digest() {
-    let long = json!({ "account": "a", "id": "é".repeat(300) }).to_string();
+    let long = json!({ "id": "é".repeat(300) }).to_string();
     let events = [
         (&*long, Fresh(200)),
         (&*long, Replayed(200)),
-        (r#"{"account": "a", "id": ""}"#, Fresh(400)),
-        (r#"{"account": "a", "id": " "}"#, Fresh(400)),
+        (r#"{"id": ""}"#, Fresh(400)),
+        (r#"{"id": " "}"#, Fresh(400)),
     ];
-    assert_outcomes(post(handle_long_id), &events).await;
+    assert_outcomes(post(handle_notification), &events).await;
 }

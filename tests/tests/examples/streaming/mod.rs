@@ -229,8 +229,7 @@ async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_lacks_one_connection_for_its_debits_does_not_start() {
-    // The other pool has one connection at that time.
+async fn a_replica_that_lacks_connections_for_its_debits_does_not_start() {
     let service = Service::with_max_connections(20);
     let exit = service.spawn(FAST).wait_with_output();
     let output = timeout(Duration::from_mins(1), exit).await;
