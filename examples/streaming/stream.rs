@@ -3,6 +3,7 @@
 use std::{convert::Infallible, future::ready};
 
 use axum::{
+    Json,
     body::{Bytes, to_bytes},
     extract::{FromRequest as _, Request},
     http::header::{CONTENT_LENGTH, CONTENT_TYPE},
@@ -10,6 +11,7 @@ use axum::{
     response::{IntoResponse as _, Response, Sse, sse::Event},
 };
 use futures_util::{Stream, StreamExt as _, stream};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{
     sync::mpsc::{UnboundedSender, unbounded_channel},
@@ -17,7 +19,7 @@ use tokio::{
 };
 use tracing::Instrument as _;
 
-use crate::openai::{ApiError, Chat, error_body, last_chunk};
+use crate::openai::{ApiError, error_body, last_chunk};
 
 /// Change this if your settings or your `Protocol` choose a different `replay_header`.
 const REPLAY_HEADER: &str = "x-idempotent-replay";
@@ -62,13 +64,19 @@ pub(crate) async fn stream_progress(request: Request, next: Next) -> Result<Resp
     Ok(sse(stream::once(ready(first)).chain(rest).chain(end)))
 }
 
+/// The middleware runs before authentication, so it parses no other field.
+#[derive(Deserialize)]
+struct StreamField {
+    stream: Option<bool>,
+}
+
 async fn read_stream_field(request: Request) -> Result<(Request, bool), ApiError> {
     let (parts, body) = request.into_parts();
     let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
-    // The handler rejects an invalid body.
-    let wants_stream =
-        serde_json::from_slice::<Chat>(&body).is_ok_and(|chat| chat.stream == Some(true));
+    let Json(StreamField { stream }) = Json::from_bytes(&body)
+        .map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+    let wants_stream = stream == Some(true);
     Ok((Request::from_parts(parts, body.into()), wants_stream))
 }
 

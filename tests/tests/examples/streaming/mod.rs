@@ -204,8 +204,8 @@ async fn an_abandoned_request_counts_towards_the_limit_until_it_is_debited() {
     assert_eq!(service.model_calls(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
+/// While eight answers run, the server executes `fault`, and then accepts no new connection.
+async fn assert_debited_at_the_connection_limit(fault: &'static str) {
     let service = Service::with_max_connections(40);
     let replica = service.replica(SLOW).await;
     // The lock makes the debits overlap, so that each needs its own connection.
@@ -215,6 +215,7 @@ async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
     for _ in 0..8 {
         streams.push(replica.stream(None, &"word ".repeat(30)).await);
     }
+    service.execute(fault).await;
     let _taken = service.take_free_connections().await;
     for events in &mut streams {
         for _ in 0..30 {
@@ -229,8 +230,20 @@ async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
+    assert_debited_at_the_connection_limit("SELECT").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_debit_whose_connection_cannot_be_replaced_takes_another_one() {
+    let close_half = "SELECT pg_terminate_backend(pid, 10000) FROM
+                      (SELECT pid FROM pg_stat_activity WHERE state = 'idle' LIMIT 10) AS idle";
+    assert_debited_at_the_connection_limit(close_half).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_lacks_connections_for_its_debits_does_not_start() {
-    let service = Service::with_max_connections(20);
+    let service = Service::with_max_connections(15);
     let exit = service.spawn(FAST).wait_with_output();
     let output = timeout(Duration::from_mins(1), exit).await;
     let output = output.expect("the replica has started").unwrap();
