@@ -8,13 +8,18 @@ use std::time::Duration;
 use axum::BoxError;
 use futures_util::future::join_all;
 use sqlx::{PgPool, Postgres, pool::PoolConnection, postgres::PgPoolOptions};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::mpsc::unbounded_channel,
+    time::{error::Elapsed, sleep, timeout},
+};
 
 const CONNECTIONS: u32 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long one connection that is silent, or cannot be opened again, delays a debit or the pings.
-const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
-const ACQUIRE_BACKOFF: Duration = Duration::from_millis(100);
+/// How long a debit waits for a connection. After that, its answer stays unpaid.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(90);
+/// If an attempt to get a connection takes this long, another attempt starts alongside it.
+const ATTEMPT_INTERVAL: Duration = Duration::from_secs(3);
+const ATTEMPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Each ping takes the connection that has been idle longest, so none stays idle for much more
 /// than 20 seconds.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +34,7 @@ pub(crate) async fn open(url: &str) -> Result<PgPool, BoxError> {
         .max_lifetime(None)
         .connect_lazy(url)?;
     // `connect` can succeed while the last connection is still missing, so take all of them at once.
-    let connections = join_all((0..CONNECTIONS).map(|_| acquire(&pool)));
+    let connections = join_all((0..CONNECTIONS).map(|_| first_connection(&pool)));
     timeout(START_TIMEOUT, connections).await.map_err(|_| {
         format!(
             "the {CONNECTIONS} connections for debits could not be opened within \
@@ -40,13 +45,24 @@ pub(crate) async fn open(url: &str) -> Result<PgPool, BoxError> {
     Ok(pool)
 }
 
-/// Waits for a connection that works, without a timeout. If sqlx has chosen a lost connection and
-/// cannot replace it, it fails instead of taking another one. So this tries again.
-pub(crate) async fn acquire(pool: &PgPool) -> PoolConnection<Postgres> {
+/// Waits for a connection that works.
+pub(crate) async fn acquire(pool: &PgPool) -> Result<PoolConnection<Postgres>, Elapsed> {
+    timeout(ACQUIRE_TIMEOUT, first_connection(pool)).await
+}
+
+/// If sqlx has chosen a connection that is silent or cannot be replaced, it never tries another
+/// one. So this starts further attempts, and takes the first connection that one of them gets.
+///
+/// Each attempt has its own task, so that it is never cancelled. A cancelled attempt would lose its
+/// place in the pool's queue, and would close a connection that is only slow.
+async fn first_connection(pool: &PgPool) -> PoolConnection<Postgres> {
+    let (sender, mut results) = unbounded_channel();
     loop {
-        match pool.acquire().await {
-            Ok(connection) => return connection,
-            Err(_) => sleep(ACQUIRE_BACKOFF).await,
+        let (pool, sender) = (pool.clone(), sender.clone());
+        tokio::spawn(async move { drop(sender.send(pool.acquire().await)) });
+        match timeout(ATTEMPT_INTERVAL, results.recv()).await {
+            Ok(Some(Ok(connection))) => return connection,
+            _ => sleep(ATTEMPT_BACKOFF).await,
         }
     }
 }
@@ -56,8 +72,12 @@ pub(crate) async fn acquire(pool: &PgPool) -> PoolConnection<Postgres> {
 async fn keep_alive(pool: PgPool) {
     loop {
         sleep(PING_INTERVAL).await;
-        if let Err(error) = pool.acquire().await {
-            tracing::warn!(%error, "a connection for debits is lost, or all of them are busy");
-        }
+        // In its own task, the ping of a silent connection does not hold up the other pings.
+        let pool = pool.clone();
+        tokio::spawn(async move {
+            if let Err(error) = pool.acquire().await {
+                tracing::warn!(%error, "a connection for debits is lost, or all of them are busy");
+            }
+        });
     }
 }

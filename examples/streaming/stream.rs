@@ -3,10 +3,12 @@
 use std::{convert::Infallible, future::ready};
 
 use axum::{
-    Json,
     body::{Bytes, to_bytes},
     extract::{FromRequest as _, Request},
-    http::header::{CONTENT_LENGTH, CONTENT_TYPE},
+    http::{
+        StatusCode,
+        header::{CONTENT_LENGTH, CONTENT_TYPE},
+    },
     middleware::Next,
     response::{IntoResponse as _, Response, Sse, sse::Event},
 };
@@ -74,8 +76,11 @@ async fn read_stream_field(request: Request) -> Result<(Request, bool), ApiError
     let (parts, body) = request.into_parts();
     let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
-    let Json(StreamField { stream }) = Json::from_bytes(&body)
-        .map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+    // The error of serde is left out, because it can quote the whole body.
+    let Ok(StreamField { stream }) = serde_json::from_slice(&body) else {
+        let message = "The body must be a JSON object, in which `stream` is a boolean or missing.";
+        return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
+    };
     let wants_stream = stream == Some(true);
     Ok((Request::from_parts(parts, body.into()), wants_stream))
 }

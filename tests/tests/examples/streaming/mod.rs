@@ -242,6 +242,22 @@ async fn a_debit_whose_connection_cannot_be_replaced_takes_another_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_debit_waits_for_a_connection_that_opens_slowly() {
+    let service = Service::with_max_connections(40);
+    let replica = service.replica(SLOW).await;
+    let events = replica.stream(None, &"word ".repeat(30)).await;
+    for fault in [
+        "ALTER SYSTEM SET post_auth_delay = 4",
+        "SELECT pg_reload_conf()",
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE state = 'idle'",
+    ] {
+        service.execute(fault).await;
+    }
+    assert_eq!(events.answer().await.end, "[DONE]");
+    assert_eq!(service.debits().await, [30]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_lacks_connections_for_its_debits_does_not_start() {
     let service = Service::with_max_connections(15);
     let exit = service.spawn(FAST).wait_with_output();
