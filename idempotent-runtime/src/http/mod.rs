@@ -13,7 +13,10 @@ mod layer;
 mod transaction;
 #[cfg(feature = "workflow")]
 mod workflow;
+mod future;
 mod run;
+mod returned;
+mod resolve;
 mod extract;
 mod request;
 mod target;
@@ -46,8 +49,9 @@ pub use self::{
     context::IdempotencyContext,
     extract::{Idempotent, Via},
     finish_request::{FinishRequestFuture, FinishRequestLayer, FinishRequestService},
+    future::{FromArguments, HandlerCall, HandlerFuture, HandlerResponse},
     layer::{IdempotencyLayer, IdempotencyService, ResponseFuture},
     options::Options,
-    run::{FromArguments, HandlerCall, HandlerFuture, HandlerResponse, TransactionContext},
+    run::TransactionContext,
     verdict_rule::VerdictRule,
 };

@@ -14,10 +14,11 @@ use futures_util::future::BoxFuture;
 use super::{
     Idempotent, Options,
     extract::Key,
+    future::{FromArguments, HandlerCall, HandlerResponse},
     problem::Problem,
     replay::replay,
     request::KeyedRequest,
-    run::{FromArguments, HandlerCall, HandlerResponse, run_with_key, without_release},
+    run::{run_with_key, without_release},
 };
 use crate::{
     engine::{Lease, Rejection, Request},

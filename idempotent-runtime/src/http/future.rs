@@ -1,0 +1,327 @@
+//! The future that an `#[idempotent]` function returns.
+
+use std::{
+    fmt,
+    future::{Future, ready},
+    marker::PhantomData,
+    ops::Deref,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use axum::response::{IntoResponse, Response};
+use futures_util::{FutureExt as _, future::BoxFuture};
+
+use super::{
+    Idempotent, Options, VerdictRule,
+    extract::Key,
+    request::KeyedRequest,
+    returned::Returned,
+    run::{
+        BoxedHandler, TransactionContext, run_handler, run_with_key, run_without_key,
+        without_release,
+    },
+};
+use crate::{
+    engine::{self, KeyHolder, StoreClaim},
+    key::{ParsedKey, Subject},
+    openapi::OptionalKey,
+    telemetry::warnings::HandlerId,
+    transaction::{DynOpenTransaction, TransactionOptions},
+};
+
+/// Runs an `#[idempotent]` handler, or replays the response of an earlier attempt. This future
+/// returns the response.
+///
+/// If the request has no key and the handler has no transaction, this future only runs the handler.
+///
+/// `D` is a marker from the module [`openapi`](crate::openapi). This parameter is
+/// [exempt from semantic versioning](crate::handler#stability).
+#[must_use = "futures do nothing unless you `.await` or poll them"]
+pub struct HandlerFuture<F: Future, D = OptionalKey> {
+    /// `None` after the first poll.
+    ready: Option<Ready<F>>,
+    running: Option<Running<F>>,
+    marker: PhantomData<fn() -> D>,
+}
+
+impl<F: Future, D> fmt::Debug for HandlerFuture<F, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HandlerFuture").finish_non_exhaustive()
+    }
+}
+
+/// The output of [`HandlerFuture`]: the response of the handler, a replay, or an error response
+/// from the library. Return it from a handler, or call
+/// [`into_response`](IntoResponse::into_response).
+///
+/// `T` is the declared return type of the handler, from which aide infers its responses.
+#[must_use]
+pub struct HandlerResponse<T, D = OptionalKey> {
+    response: Response,
+    marker: PhantomData<fn() -> (T, D)>,
+}
+
+impl<T, D> HandlerResponse<T, D> {
+    pub(super) fn new(response: Response) -> Self {
+        Self {
+            response,
+            marker: PhantomData,
+        }
+    }
+}
+
+impl<T, D> IntoResponse for HandlerResponse<T, D> {
+    fn into_response(self) -> Response {
+        self.response
+    }
+}
+
+impl<T, D> Deref for HandlerResponse<T, D> {
+    type Target = Response;
+
+    fn deref(&self) -> &Response {
+        &self.response
+    }
+}
+
+impl<T, D> fmt::Debug for HandlerResponse<T, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.response.fmt(f)
+    }
+}
+
+struct Ready<F: Future> {
+    /// `None` if the handler needs neither a claim nor a transaction.
+    start: Option<Start>,
+    handler: Handler<F>,
+}
+
+/// A handler that was called, but has not begun.
+struct Handler<F: Future> {
+    id: HandlerId,
+    future: Pin<Box<F>>,
+    is_error_without_status: fn(&F::Output) -> bool,
+}
+
+/// What must happen before the handler runs. After `Rejected` the handler does not run.
+enum Start {
+    Keyed {
+        request: Arc<engine::Request>,
+        keyed: Box<KeyedRequest>,
+        transaction: Option<Arc<dyn DynOpenTransaction>>,
+    },
+    /// The request has no key, but the handler needs a transaction.
+    Transaction {
+        context: TransactionContext,
+        verdict_rule: VerdictRule,
+    },
+    Rejected(Box<Response>),
+}
+
+enum Running<F> {
+    Plain(Pin<Box<F>>),
+    Guarded(BoxFuture<'static, Response>),
+}
+
+/// A call of a handler, as the attribute or the layer makes it.
+#[expect(
+    missing_debug_implementations,
+    reason = "only generated code uses this type"
+)]
+pub struct HandlerCall<F: Future> {
+    /// The values of the options `subject`, `key` and `compare`.
+    pub values: FromArguments,
+    /// The transaction that must begin before the handler runs. `None` also in a unit test, which
+    /// has begun the transaction itself.
+    pub transaction: Option<TransactionContext>,
+    /// True for an `Err` whose type does not choose a status.
+    pub is_error_without_status: fn(&F::Output) -> bool,
+    /// The future is boxed where it is made. A debug build would otherwise copy it to the stack of
+    /// each function that passes it on, and a future of 80 KiB would overflow the stack of a Tokio
+    /// worker.
+    pub future: Pin<Box<F>>,
+}
+
+/// What the options `subject`, `key` and `compare` read from the arguments of the handler, such as
+/// `user.id`.
+#[derive(Debug, Default)]
+pub struct FromArguments {
+    /// The value of the option `subject`, which names the caller.
+    pub subject: Option<Subject>,
+    /// The value of the option `key`, if the request has one.
+    pub key: Option<ParsedKey>,
+    /// The values of the option `compare`, as bytes. The fingerprint contains them instead of the
+    /// body.
+    pub compared: Option<Vec<u8>>,
+}
+
+impl<F: Future, D> HandlerFuture<F, D> {
+    /// For unit tests: returns the future of the handler itself, which has the return type that the
+    /// handler declares. That future ignores the idempotency key of the request.
+    ///
+    /// # Panics
+    ///
+    /// If this `HandlerFuture` was polled before.
+    #[expect(clippy::expect_used, reason = "documented, and only for tests")]
+    #[must_use]
+    pub fn into_inner(self) -> Pin<Box<F>> {
+        let Ready { handler, .. } = self.ready.expect(
+            "`HandlerFuture::into_inner` was called too late: call it before you poll the \
+             `HandlerFuture`",
+        );
+        handler.future
+    }
+
+    /// `call` is a closure that calls the handler. It contains all arguments except the last one,
+    /// which it gets here. The second argument of `call` is true if the request may have a key.
+    /// Then `call` also reads the values of the options `subject`, `key` and `compare`.
+    #[doc(hidden)]
+    pub fn new<L, const K: bool>(
+        options: &Options<'_>,
+        last: Idempotent<L, K>,
+        call: impl FnOnce(L, bool) -> HandlerCall<F>,
+    ) -> Self {
+        let call = call(last.inner, matches!(last.key, Key::Present(_)));
+        let start = Start::new(options, last.key, call.values, call.transaction);
+        let handler = Handler {
+            id: options.handler_id(),
+            future: call.future,
+            is_error_without_status: call.is_error_without_status,
+        };
+        Self {
+            ready: Some(Ready { start, handler }),
+            running: None,
+            marker: PhantomData,
+        }
+    }
+}
+
+impl Start {
+    /// Returns `None` if the handler needs neither a claim nor a transaction.
+    fn new(
+        options: &Options<'_>,
+        key: Key,
+        values: FromArguments,
+        context: Option<TransactionContext>,
+    ) -> Option<Self> {
+        Self::try_new(options, key, values, context)
+            .unwrap_or_else(|rejected| Some(Self::Rejected(Box::new(rejected))))
+    }
+
+    /// Returns an error response if the handler must not run.
+    fn try_new(
+        options: &Options<'_>,
+        key: Key,
+        values: FromArguments,
+        context: Option<TransactionContext>,
+    ) -> Result<Option<Self>, Response> {
+        let FromArguments {
+            subject,
+            key: argument,
+            compared,
+        } = values;
+        if let Some(context) = &context {
+            context.transaction.configure(TransactionOptions {
+                isolation: options.isolation,
+                changes_role: options.changes_role,
+            });
+        }
+        let Some(mut keyed) = key.resolve(options, argument, compared)? else {
+            return Ok(context.map(|context| Self::Transaction {
+                context,
+                verdict_rule: options.verdict.clone(),
+            }));
+        };
+        let transaction = context.map(|context| context.transaction);
+        let holder: Arc<dyn KeyHolder> = match transaction.clone() {
+            Some(transaction) => transaction,
+            #[cfg(feature = "postgres")]
+            None if options.own_transaction => {
+                super::prepared_record::new_holder(options, &keyed.runtime)?
+            }
+            None => Arc::new(StoreClaim),
+        };
+        let request = keyed.identify(options, subject.as_ref(), holder)?;
+        Ok(Some(Self::Keyed {
+            request,
+            keyed,
+            transaction,
+        }))
+    }
+
+    fn run(self, handler: BoxedHandler) -> BoxFuture<'static, Response> {
+        match self {
+            Self::Keyed {
+                request,
+                keyed,
+                transaction,
+            } => {
+                let run = |request, lease, keyed| {
+                    run_handler(request, lease, keyed, handler, transaction)
+                };
+                run_with_key(request, keyed, || None, run).boxed()
+            }
+            Self::Transaction {
+                context,
+                verdict_rule,
+            } => run_without_key(context, verdict_rule, handler).boxed(),
+            Self::Rejected(response) => ready(*response).boxed(),
+        }
+    }
+}
+
+impl<F, D> Future for HandlerFuture<F, D>
+where
+    F: Future<Output: IntoResponse> + Send + 'static,
+{
+    type Output = HandlerResponse<F::Output, D>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some(Ready { start, handler }) = self.ready.take() {
+            self.running = Some(match start {
+                None => Running::Plain(handler.future),
+                Some(start) => Running::Guarded(start.run(handler.boxed())),
+            });
+        }
+        #[expect(clippy::expect_used, reason = "as an `async fn` does")]
+        let running = self
+            .running
+            .as_mut()
+            .expect("`HandlerFuture` was polled after it had completed");
+        let response = match running {
+            Running::Plain(handler) => {
+                without_release(ready!(handler.as_mut().poll(cx)).into_response())
+            }
+            Running::Guarded(response) => ready!(response.poll_unpin(cx)),
+        };
+        Poll::Ready(HandlerResponse::new(response))
+    }
+}
+
+impl<F: Future<Output: IntoResponse> + Send + 'static> Handler<F> {
+    fn boxed(self) -> BoxedHandler {
+        BoxedHandler {
+            id: self.id,
+            future: Box::pin(self),
+        }
+    }
+}
+
+// An `async fn` would be more code for each handler: see the benchmark `build`.
+impl<F: Future<Output: IntoResponse>> Future for Handler<F> {
+    type Output = Returned;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Returned> {
+        let output = ready!(self.future.as_mut().poll(cx));
+        let is_error_without_status = (self.is_error_without_status)(&output);
+        let (parts, body) = output.into_response().into_parts();
+        Poll::Ready(Returned {
+            handler: self.id,
+            is_error_without_status,
+            parts,
+            body,
+        })
+    }
+}
