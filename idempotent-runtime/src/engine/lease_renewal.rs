@@ -20,7 +20,7 @@ use tokio::{
     time::{sleep_until, timeout, timeout_at},
 };
 
-use super::{Engine, Request, events};
+use super::{Engine, Request, events, watchdog::Watchdog};
 use crate::{
     clock::{self, Instant},
     store::claim_rules::RenewOutcome,
@@ -46,6 +46,7 @@ pub(super) struct RenewalQueue {
     waiting: Mutex<BTreeMap<QueuePosition, Arc<RunningClaim>>>,
     arrivals: AtomicU64,
     permits: Semaphore,
+    watchdog: Arc<Watchdog>,
 }
 
 /// Renewals that are due at the same time start in the order of their arrival.
@@ -61,6 +62,7 @@ impl Default for RenewalQueue {
             waiting: Mutex::default(),
             arrivals: AtomicU64::new(0),
             permits: Semaphore::new(MAX_CONCURRENT_RENEWALS),
+            watchdog: Arc::default(),
         }
     }
 }
@@ -107,6 +109,7 @@ impl LeaseRenewal {
             .waiting
             .lock()
             .insert(first_renewal, Arc::clone(&renewal));
+        queue.watchdog.add_claim();
         Self(renewal)
     }
 
@@ -148,8 +151,9 @@ impl Drop for LeaseRenewal {
             first_renewal,
             ..
         } = &*self.0;
-        let waiting = &request.engine.renewal_queue.waiting;
-        waiting.lock().remove(first_renewal);
+        let queue = &request.engine.renewal_queue;
+        queue.waiting.lock().remove(first_renewal);
+        queue.watchdog.remove_claim();
     }
 }
 
@@ -177,11 +181,16 @@ impl RunningClaim {
 /// wake it, because Tokio would then run it on the thread of the handler. A handler that blocks its
 /// thread would delay the renewals of all requests.
 pub(super) async fn start_renewals(engine: Weak<Engine>) {
+    let _watching = match engine.upgrade() {
+        Some(engine) if engine.breaker.is_some() => engine.renewal_queue.watchdog.start(),
+        _ => return,
+    };
     let mut next_check = clock::now();
     loop {
         sleep_until(next_check).await;
-        let engine = engine.upgrade().filter(|engine| engine.breaker.is_some());
-        let Some(engine) = engine else { return };
+        let Some(engine) = engine.upgrade() else {
+            return;
+        };
         let now = clock::now();
         let mut waiting = engine.renewal_queue.waiting.lock();
         next_check = now + QUEUE_INTERVAL;

@@ -25,6 +25,7 @@ mod run_limit;
 mod retry_queue;
 mod last_write;
 mod lease_renewal;
+mod watchdog;
 mod single_flight;
 mod store_claim;
 mod key_holder;

@@ -9,6 +9,8 @@
 mod single_flight;
 mod waiting;
 mod lease_renewal;
+#[cfg(feature = "much-time")]
+mod blocked_thread;
 mod unanswered_renewals;
 mod circuit_breaker;
 mod failed_lookups;
