@@ -86,7 +86,7 @@ fn unavailable(_: sqlx::Error) -> StatusCode {
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let pool = PgPool::connect("postgres://localhost/shop").await?;
-    IdempotencyRuntime::builder(Caller::subject())WORKFLOWS.build()?.install()?;
+    IdempotencyRuntime::builder(Caller::subject()).store(idempotent_runtime::MemoryStore::new())WORKFLOWS.build()?.install()?;
     let app = Router::new()ROUTES.with_state(pool);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
     Ok(axum::serve(listener, app).await?)

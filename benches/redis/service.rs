@@ -17,7 +17,9 @@ use axum::{
     routing::post,
 };
 use bytes::Bytes;
-use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, idempotent};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, OnStoreFailure, RedisStore, Settings, idempotent,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tower::ServiceExt as _;
@@ -111,6 +113,8 @@ impl Replica {
             .await
             .expect("the server can be used");
         let runtime = IdempotencyRuntime::builder(Caller::authorization())
+            // The outage is measured with requests that go on.
+            .settings(Settings::default().on_store_failure(OnStoreFailure::Open))
             .store(store)
             .build()
             .expect("the settings are valid");

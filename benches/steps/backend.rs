@@ -3,8 +3,8 @@
 use std::{path::Path, sync::Arc};
 
 use idempotent_runtime::{
-    MemoryStore, PostgresStore, RedisStore, SqliteStore,
-    store::{StorageKey, Store},
+    MemoryStore, PostgresStore, SqliteStore,
+    store::{RedisOptions, StorageKey, Store},
 };
 use sha2::{Digest as _, Sha256};
 use sqlx::{
@@ -102,7 +102,13 @@ pub(crate) async fn sqlite_store(pool: SqlitePool) -> Arc<dyn Store> {
 }
 
 pub(crate) async fn redis_store(url: &str) -> Arc<dyn Store> {
-    Arc::new(RedisStore::connect(url, NAMESPACE).await.expect("a store"))
+    Arc::new(
+        RedisOptions::new()
+            .assume_durable()
+            .connect(url, NAMESPACE)
+            .await
+            .expect("a store"),
+    )
 }
 
 pub(crate) async fn postgres_store(pool: PgPool) -> Arc<dyn Store> {

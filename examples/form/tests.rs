@@ -124,7 +124,7 @@ async fn a_slow_double_click_asks_for_a_reload() {
     }
     let second_click = clicks.join_next().await.unwrap().unwrap();
     inserted.wait();
-    assert_page(&second_click, 409, RELOAD_PAGE);
+    assert_page(&second_click, 503, RELOAD_PAGE);
     clicks.join_next().await.unwrap().unwrap().assert_fresh(303);
 
     submit(&app, &id, "CV", "one").await.assert_replayed(303);

@@ -14,8 +14,8 @@ use axum::{
     middleware::map_request, response::Redirect, routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyLayer, IdempotencyRuntime, OnStoreFailure, Settings, Subject, Verdict,
-    idempotent, non_idempotent,
+    Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Subject, Verdict, idempotent,
+    non_idempotent,
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use tower::ServiceExt;
@@ -84,10 +84,7 @@ async fn authenticate(mut request: Request) -> Result<Request, StatusCode> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    let defaults = Settings::default()
-        .retention(Duration::from_hours(48))
-        // While the store is down, requests with a key get a 503 instead of failing open.
-        .on_store_failure(OnStoreFailure::Closed);
+    let defaults = Settings::default().retention(Duration::from_hours(48));
     IdempotencyRuntime::builder(Caller::subject())
         .settings(defaults)
         .build()?

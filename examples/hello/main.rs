@@ -10,7 +10,7 @@ use axum::{
     http::{Request, StatusCode},
     routing::post,
 };
-use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, Subject, idempotent};
 use tower::ServiceExt;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -24,9 +24,8 @@ async fn create_order(item: String) -> (StatusCode, String) {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    // Two clients may send the same key, so tell them apart by their `Authorization` token. If a
-    // token can be refreshed before a retry, use `Caller::subject()`, as the example `generic` does.
-    IdempotencyRuntime::in_memory(Caller::authorization()).install()?;
+    // Two users may send the same key, so each request names its user in a `Subject`.
+    IdempotencyRuntime::in_memory(Caller::subject()).install()?;
     let app = Router::new().route("/orders", post(create_order));
 
     order_tea(&app, "key-1").await?;
@@ -39,7 +38,8 @@ async fn main() -> Result<(), BoxError> {
 async fn order_tea(app: &Router, key: &str) -> Result<(), BoxError> {
     println!("POST /orders, Idempotency-Key: {key}");
     let request = Request::post("/orders")
-        .header("Authorization", "Bearer demo")
+        // In a service, your authentication inserts the id of the user whom it has verified.
+        .extension(Subject::new(7))
         .header("Idempotency-Key", key)
         .body(Body::from("tea"))?;
     let (head, body) = app.clone().oneshot(request).await?.into_parts();

@@ -28,8 +28,8 @@ pub(crate) fn router(
         .route("/metrics", get(scrape).with_state(metrics))
 }
 
-/// `guarded` is false while the store is down. The status is 200 then, too, because on Redis this shop
-/// sells without its store. A service that fails closed can return 503 instead.
+/// `guarded` is false while the store is down. The status is 200 then, too, because all replicas
+/// share the store, and their other routes still work.
 async fn health(State(runtime): State<IdempotencyRuntime>) -> Json<Value> {
     let health = runtime.health().await;
     Json(json!({

@@ -32,8 +32,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     store_timeout: Option<Duration>,
 
-    /// While the store is down: fail open, or reject orders with a 503 [default: depends on the
-    /// store].
+    /// While the store is down: fail open, or reject orders with a 503 [default: closed].
     #[arg(long, value_name = "MODE", value_parser = ["open", "closed"])]
     on_store_failure: Option<String>,
 

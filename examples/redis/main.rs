@@ -26,8 +26,7 @@ struct User {
     id: u64,
 }
 
-/// With `required`, a request without a key gets a 400, and the handler fails closed: while Redis
-/// is down, requests get a 503.
+/// With `required`, a request without a key gets a 400.
 ///
 /// If the process dies in the handler, a retry runs the handler again. So a write that must never
 /// happen twice needs a transaction, and a payment needs a workflow.

@@ -15,8 +15,10 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
-//! use axum::{BoxError, Router, routing::post};
-//! use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, idempotent, shutdown_signal};
+//! use axum::{
+//!     BoxError, Router, extract::Request, http::StatusCode, middleware::map_request, routing::post,
+//! };
+//! use idempotent_runtime::{Caller, IdempotencyRuntime, Subject, idempotent, shutdown_signal};
 //! use tokio::net::TcpListener;
 //!
 //! #[idempotent]
@@ -24,19 +26,28 @@
 //!     format!("ordered {item}") // .. and the write that must not happen twice
 //! }
 //!
+//! async fn authenticate(mut request: Request) -> Result<Request, StatusCode> {
+//!     // Verify a real token here. These two stand for the old and the refreshed token of user 7.
+//!     let user_id = match request.headers().get("Authorization") {
+//!         Some(token) if token == "Bearer old" || token == "Bearer new" => 7,
+//!         _ => return Err(StatusCode::UNAUTHORIZED),
+//!     };
+//!     request.extensions_mut().insert(Subject::new(user_id));
+//!     Ok(request)
+//! }
+//!
 //! #[tokio::main]
 //! async fn main() -> Result<(), BoxError> {
 //!     // Errors are logged, and say what to do.
 //!     tracing_subscriber::fmt::init();
 //!
-//!     // This store keeps the responses in memory, so a restart loses them.
-//!     let store = MemoryStore::new();
-//!     // Two clients may send the same key, so tell them apart by their `Authorization` token.
-//!     let caller = Caller::authorization();
-//!     let runtime = IdempotencyRuntime::builder(caller).store(store).build()?;
+//!     // This runtime keeps the responses in memory, so a restart loses them.
+//!     let runtime = IdempotencyRuntime::in_memory(Caller::subject());
 //!     runtime.install()?;
 //!
-//!     let app = Router::new().route("/orders", post(create_order));
+//!     let app = Router::new()
+//!         .route("/orders", post(create_order))
+//!         .route_layer(map_request(authenticate));
 //!     let listener = TcpListener::bind("127.0.0.1:3000").await?;
 //!
 //!     // After SIGTERM or Ctrl-C, handlers get 25 seconds to finish and to store their responses.
@@ -48,21 +59,20 @@
 //! }
 //! ```
 //!
-//! Send this request twice. The second response is a *replay* of the first, marked
-//! `X-Idempotent-Replay: true`:
+//! Send a request, and retry it with a refreshed token. The second response is a *replay* of the
+//! first, marked `X-Idempotent-Replay: true`:
 //!
 //! ```sh
 //! curl -i http://127.0.0.1:3000/orders -d tea \
-//!     -H 'Authorization: Bearer demo' -H 'Idempotency-Key: "order-1"'
+//!     -H 'Authorization: Bearer old' -H 'Idempotency-Key: "order-1"'
+//! curl -i http://127.0.0.1:3000/orders -d tea \
+//!     -H 'Authorization: Bearer new' -H 'Idempotency-Key: "order-1"'
 //! ```
 //!
-//! Keys are scoped to the [`Caller`], which this example identifies by its `Authorization` header.
-//! If a request has a key but its caller can't be identified, it gets a 500. For unauthenticated
-//! routes, see [Guests](guide::settings#guests).
-//!
-//! If a client refreshes its token before retrying, it looks like a new caller, and the handler
-//! runs again. If your tokens expire, identify callers by user ID instead:
-//! `#[idempotent(subject = user.id)]`, where `user` is an argument of the handler.
+//! Two users may send the same key, so keys are scoped to the [`Caller`], whom the [`Subject`] names.
+//! If an extractor authenticates your users, write `#[idempotent(subject = user.id)]` instead, where
+//! `user` is an argument of the handler. For unauthenticated routes, see
+//! [Guests](guide::settings#guests).
 //!
 //! # What a client gets
 //!
@@ -71,9 +81,10 @@
 //! | retry after a 2xx | The original response is replayed for 24 hours: the same status, body and headers such as `Location`, but no `Set-Cookie`. |
 //! | retry after a 2xx larger than 1 MiB | The response was too large to store, so the retry gets a 409 saying that the request has already taken effect. This 409 is final, so the client must stop retrying. |
 //! | retry after a non-2xx | **The handler runs again**, so don't return an error after a write. |
-//! | retry after `Err(String)` | Axum sends this error as a 200, but the library sees the `Err` in the handler's declared `Result`, so the handler runs again. |
+//! | retry after `Err(String)` | Axum sends this error as a 200, but the library sees the `Err` in the handler's declared `Result`, so the handler runs again. With `transaction`, the client gets a 500 instead. |
 //! | duplicate while the original is still running | The duplicate waits for the original response, or gets a 409 after five seconds. |
 //! | same key, different payload (compared byte for byte) | The request gets a 422. |
+//! | the store is down | A request with a key gets a 503, and the handler doesn't run. |
 //! | client disconnects | If the request has a key, a running handler still finishes. |
 //! | no key | The handler runs. With the `required` option, the request gets a 400 instead. |
 //!
@@ -83,12 +94,9 @@
 //!
 //! # Limits
 //!
-//! - **A crash or a hung process can cause a duplicate write,** unless the write and the response
-//!   [commit together](#write-exactly-once). After a crash, retries get a 409 for up to 30 seconds,
-//!   so clients must keep trying.
-//! - **While Redis is down, handlers fail open by default:** they run unprotected, so a retry can
-//!   run them again. With `on_store_failure = "closed"`, requests with a key get a 503 instead. If
-//!   the store is PostgreSQL or SQLite, `"closed"` is the default.
+//! **A crash or a hung process can cause a duplicate write,** unless the write and the response
+//! [commit together](#write-exactly-once). After a crash, retries get a 409 for up to 30 seconds,
+//! so clients must keep trying.
 //!
 //! The guide lists [what else can happen twice](guide::guarantees#what-can-still-happen-twice).
 //!
@@ -113,8 +121,8 @@
 //!
 //! A redirect isn't a 2xx, so it wouldn't be stored, and a retry would run the handler again.
 //! Adding [`Verdict::Store`] tells the library to store the redirect anyway. If your handler's
-//! return type is `Response`, the compiler can't see a redirect inside it, so remember to add
-//! `Verdict::Store` yourself.
+//! return type is `Response`, the compiler can't see a redirect inside it, so the log asks for
+//! the verdict instead.
 //!
 //! # Choose a store
 //!

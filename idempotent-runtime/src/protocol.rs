@@ -179,15 +179,13 @@ impl Protocol {
                 ));
             }
         }
-        if self.needs_store || self.requires_key {
-            let chosen = mem::replace(&mut settings.on_store_failure, OnStoreFailure::Closed);
-            if settings.is_chosen("on_store_failure") && chosen != OnStoreFailure::Closed {
-                problems.push(
-                    "`on_store_failure` is `open`, but the protocol requires `closed`: remove the \
-                     setting"
-                        .to_owned(),
-                );
-            }
+        let must_fail_closed = self.needs_store || self.requires_key;
+        if must_fail_closed && settings.on_store_failure == OnStoreFailure::Open {
+            problems.push(
+                "`on_store_failure` is `open`, but the protocol requires `closed`: remove the \
+                 setting"
+                    .to_owned(),
+            );
         }
         let (retention, min) = (settings.retention, self.min_retention);
         if retention < min {

@@ -17,7 +17,8 @@ pub(crate) fn has_unencoded_password(url: &str) -> bool {
     }
     let Some((_, host)) = path.rsplit_once('@') else {
         // Over TCP, Redis takes no login from the parameters.
-        return scheme.starts_with("redis") && path.is_empty() && query.contains('@');
+        let is_redis = scheme.starts_with("redis") || scheme.starts_with("valkey");
+        return is_redis && path.is_empty() && query.contains('@');
     };
     // An address does not end with a colon, and the name of a database has no port and no path.
     let may_be_login = address.contains(':') && !address.contains('@');
@@ -37,6 +38,8 @@ mod tests {
             "redis://user:1?kq@host:6379",
             "redis://user:1?k=q@host",
             "redis://:p@ss?k=q@host",
+            "valkey://user:1?k=q@host",
+            "valkeys://user:1?k=q@host",
             "amqp://user:/kq@host",
             "amqp://user:1/kq@host:5672",
             "postgres://user:1/kq@host/db",

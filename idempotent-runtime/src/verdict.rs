@@ -46,7 +46,7 @@ pub enum Verdict {
     ///
     /// - The week has passed, or the store has evicted the record.
     /// - The process crashed while the handler was running.
-    /// - The store is down, and the handler does not [fail closed](crate::OnStoreFailure::Closed).
+    /// - The store is down, and the handler [fails open](crate::OnStoreFailure::Open).
     ///
     /// A handler with a transaction has one more gap: it loses its hold on the key as soon as the
     /// transaction fails, for example because a statement fails outside a savepoint, or because the

@@ -2,13 +2,11 @@
 //! own. The test takes a [`Service`], or a fixture that is made from one.
 
 use futures_util::future::{LocalBoxFuture, try_join_all};
-#[cfg(feature = "much-time")]
-use idempotent_runtime::RedisStore;
 use idempotent_runtime::{Error, MemoryStore, PostgresStore, SqliteStore, store::Store};
 use tokio::runtime::Builder;
 
 #[cfg(feature = "much-time")]
-use crate::redis::{RedisCluster, RedisSentinel, RedisServer};
+use crate::redis::{RedisCluster, RedisSentinel, RedisServer, assuming_durable};
 use crate::{postgres::PostgresDatabase, service::Service, sqlite::SqliteFile};
 
 /// The number of replicas that have connections of their own.
@@ -101,7 +99,7 @@ pub fn without_server(service: impl FnOnce() -> Service, test: Test<'_>) {
 #[cfg(feature = "much-time")]
 pub fn redis(test: Test<'_>) {
     let server = RedisServer::start();
-    let store = async || RedisStore::connect(&server.url(), "tests").await;
+    let store = async || assuming_durable().connect(&server.url(), "tests").await;
     on_server(on_stores(store, test));
 }
 
@@ -109,7 +107,7 @@ pub fn redis(test: Test<'_>) {
 #[cfg(feature = "much-time")]
 pub fn sentinel(test: Test<'_>) {
     let servers = RedisSentinel::start();
-    let store = || RedisStore::connect_sentinel(servers.urls(), servers.name(), "tests");
+    let store = || assuming_durable().connect_sentinel(servers.urls(), servers.name(), "tests");
     on_server(on_stores(store, test));
 }
 
@@ -117,7 +115,7 @@ pub fn sentinel(test: Test<'_>) {
 #[cfg(feature = "much-time")]
 pub fn cluster(test: Test<'_>) {
     let servers = RedisCluster::start();
-    let store = || RedisStore::connect_cluster(servers.urls(), "tests");
+    let store = || assuming_durable().connect_cluster(servers.urls(), "tests");
     on_server(on_stores(store, test));
 }
 

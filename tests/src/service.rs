@@ -10,7 +10,8 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyContext, IdempotencyRuntime, MemoryStore, Settings, idempotent,
+    Caller, IdempotencyContext, IdempotencyRuntime, MemoryStore, OnStoreFailure, Settings,
+    idempotent,
     store::Store,
     testing::{FaultyStore, LeasedStore},
 };
@@ -29,6 +30,12 @@ use crate::{
 /// The lease of each request, unless a test chooses another one. Claims are renewed every second.
 pub const LEASE: Duration = Duration::from_secs(3);
 
+/// The default settings, except that handlers fail open while the store is down.
+#[must_use]
+pub fn failing_open() -> Settings {
+    Settings::default().on_store_failure(OnStoreFailure::Open)
+}
+
 /// A service, and how often its handlers have run on all replicas.
 #[derive(Clone)]
 #[expect(
@@ -38,6 +45,9 @@ pub const LEASE: Duration = Duration::from_secs(3);
 pub struct Service {
     /// The settings of [`replica`](Self::replica).
     pub settings: Settings,
+    /// Replaces this setting in each new replica. It is `Open` unless the store is a SQL database,
+    /// because only a handler that fails open shows whether the store counts as down.
+    pub on_store_failure: Option<OnStoreFailure>,
     /// All runs.
     pub runs: Runs,
     /// The runs that ended with a success.
@@ -61,7 +71,7 @@ pub struct Replica {
     /// The runtime of the replica.
     pub runtime: IdempotencyRuntime,
     /// The routes `/open` and `/closed`, which fail open and closed while the store is down, and
-    /// `/`, for which the settings and the store decide.
+    /// `/`, for which the settings decide.
     pub app: Router,
     work: Work,
 }
@@ -191,16 +201,20 @@ impl Service {
     /// A service on one store. Its replicas use these values in turn, so each can have connections
     /// of its own.
     pub fn on<S: Store>(stores: impl IntoIterator<Item = S>) -> Self {
-        let stores = stores
+        let stores: Vec<_> = stores
             .into_iter()
-            .map(|store| Arc::new(store) as Arc<dyn Store>);
+            .map(|store| Arc::new(store) as Arc<dyn Store>)
+            .collect();
+        let mut journals = stores.iter().filter_map(Store::journals);
+        let is_sql = journals.any(|journals| journals.sql_store().is_some());
         Self {
+            on_store_failure: (!is_sql).then_some(OnStoreFailure::Open),
             settings: Settings::default().lease(LEASE),
             runs: Runs::default(),
             effects: Runs::default(),
             form: StoredForm::Plaintext,
             has_paused_clock: false,
-            stores: stores.collect(),
+            stores,
             replicas: Runs::default(),
         }
     }
@@ -252,7 +266,10 @@ impl Service {
     ///
     /// The settings are out of bounds.
     #[must_use]
-    pub fn replica_with(&self, settings: Settings) -> Replica {
+    pub fn replica_with(&self, mut settings: Settings) -> Replica {
+        if let Some(choice) = self.on_store_failure {
+            settings = settings.on_store_failure(choice);
+        }
         let store = self.next_store();
         let builder = self.form.builder(Caller::shared()).settings(settings);
         let any: &dyn Any = &*store;

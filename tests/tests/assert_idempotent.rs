@@ -199,15 +199,16 @@ fn routes(orders: Orders) -> Router {
         )
     }
     let routes = Router::new().route("/orders", post(create_order));
-    routes.with_state(orders)
+    let authentication = Extension(idempotent_runtime::Subject::new(7));
+    routes.layer(authentication).with_state(orders)
 }
 
 /// The guide's page on testing shows this test.
 #[tokio::test]
 async fn duplicates_create_one_order() {
     let orders = Orders::default();
-    let runtime = IdempotencyRuntime::in_memory(Caller::authorization());
-    // `routes` is your real router, with its authentication.
+    // Use the same `Caller` as in production, and your real router with its authentication.
+    let runtime = IdempotencyRuntime::in_memory(Caller::subject());
     let app = routes(orders.clone()).layer(Extension(runtime));
     let request = Request::post("/orders")
         .header("Authorization", "Bearer demo")

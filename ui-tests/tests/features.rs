@@ -29,6 +29,14 @@ fn a_transaction_needs_a_database() {
     assert!(output.stderr.contains(own_transaction), "{}", output.stderr);
 }
 
+/// The layer could not see the routes of that version, so it would mix up their keys.
+#[test]
+fn the_layer_does_not_compile_on_another_version_of_axum() {
+    let output = Fixture::new("old_axum").cargo(&["check"]);
+    let expected = "error[E0271]: type mismatch resolving `<Route as Service<";
+    assert!(output.stderr.contains(expected), "{}", output.stderr);
+}
+
 /// Any crate of an application can turn on `preserve_order` and `arbitrary_precision`.
 #[test]
 fn features_of_serde_json_change_no_key_subject_or_compared_value() {

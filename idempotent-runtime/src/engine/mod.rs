@@ -199,6 +199,18 @@ pub(crate) enum Rejection {
     ShuttingDown,
 }
 
+impl Rejection {
+    /// Counts a conflict with an earlier request. Other rejections are counted where they arise.
+    pub(crate) fn count(self, metrics: &RouteMetrics) {
+        match self {
+            Self::KeyReused | Self::KeyInUse => metrics.conflict("body_mismatch"),
+            Self::InFlight => metrics.conflict("in_flight"),
+            Self::OutcomeUnknown => metrics.conflict("outcome_unknown"),
+            _ => {}
+        }
+    }
+}
+
 impl Engine {
     /// `store` is the store of the runtime. `other_stores` are further databases, which only
     /// handlers with a transaction use.

@@ -16,6 +16,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use super::{
     Idempotent, Options, VerdictRule,
     extract::Key,
+    handler_bounds::ResultKind,
     request::KeyedRequest,
     returned::Returned,
     run::{
@@ -102,7 +103,7 @@ struct Ready<F: Future> {
 struct Handler<F: Future> {
     id: HandlerId,
     future: Pin<Box<F>>,
-    is_error_without_status: fn(&F::Output) -> bool,
+    result_kind: fn(&F::Output) -> ResultKind,
 }
 
 /// What must happen before the handler runs. After `Rejected` the handler does not run.
@@ -136,8 +137,8 @@ pub struct HandlerCall<F: Future> {
     /// The transaction that must begin before the handler runs. `None` also in a unit test, which
     /// has begun the transaction itself.
     pub transaction: Option<TransactionContext>,
-    /// True for an `Err` whose type does not choose a status.
-    pub is_error_without_status: fn(&F::Output) -> bool,
+    /// Tells whether the handler has returned an `Err`.
+    pub result_kind: fn(&F::Output) -> ResultKind,
     /// The future is boxed where it is made. A debug build would otherwise copy it to the stack of
     /// each function that passes it on, and a future of 80 KiB would overflow the stack of a Tokio
     /// worker.
@@ -188,7 +189,7 @@ impl<F: Future, D> HandlerFuture<F, D> {
         let handler = Handler {
             id: options.handler_id(),
             future: call.future,
-            is_error_without_status: call.is_error_without_status,
+            result_kind: call.result_kind,
         };
         Self {
             ready: Some(Ready { start, handler }),
@@ -315,11 +316,11 @@ impl<F: Future<Output: IntoResponse>> Future for Handler<F> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Returned> {
         let output = ready!(self.future.as_mut().poll(cx));
-        let is_error_without_status = (self.is_error_without_status)(&output);
+        let result_kind = (self.result_kind)(&output);
         let (parts, body) = output.into_response().into_parts();
         Poll::Ready(Returned {
             handler: self.id,
-            is_error_without_status,
+            result_kind,
             parts,
             body,
         })

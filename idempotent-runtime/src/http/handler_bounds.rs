@@ -1,6 +1,6 @@
 //! The attribute `#[idempotent]` adds these checks to a handler, so that the compiler explains
-//! mistakes. Only [`CheckResult`] acts at run time: it recognizes an `Err` without a status, whose
-//! response is not stored and whose transaction is rolled back.
+//! mistakes. Only [`CheckResult`] acts at run time: it recognizes an `Err`, which is no success
+//! even if Axum sends it as a 200.
 //!
 //! The attribute sees only the name of a type, not the type itself: `Reply` may be an alias of
 //! `Redirect`. So the generated code asks the compiler, with a [`Probe`] of the type:
@@ -167,16 +167,31 @@ pub fn probe_of_output<F: Future>(_: &F) -> Probe<F::Output> {
     Probe::NEW
 }
 
+/// Whether a handler has returned an `Err`, as far as its declared return type shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResultKind {
+    /// An `Ok`, or a value that is not known to be a `Result`.
+    Ok,
+    /// An `Err` whose type chooses a status.
+    ErrWithStatus,
+    /// Any other `Err`. If its response has the status 200, that may be Axum's default.
+    OtherErr,
+}
+
 /// Finds out whether a handler returns a `Result`, so that the runtime can recognize its errors.
 pub trait CheckResult<T> {
-    /// Returns the function for the field `HandlerCall::is_error_without_status`.
-    fn __idempotent_result(&self) -> fn(&T) -> bool {
-        |_| false
+    /// Returns the function for the field `HandlerCall::result_kind`.
+    fn __idempotent_result(&self) -> fn(&T) -> ResultKind {
+        |_| ResultKind::Ok
     }
 }
 impl<T, E> CheckResult<Result<T, E>> for &Probe<Result<T, E>> {
-    fn __idempotent_result(&self) -> fn(&Result<T, E>) -> bool {
-        |result| result.is_err() && !begins_with_status::<E>()
+    fn __idempotent_result(&self) -> fn(&Result<T, E>) -> ResultKind {
+        |result| match result {
+            Ok(_) => ResultKind::Ok,
+            Err(_) if begins_with_status::<E>() => ResultKind::ErrWithStatus,
+            Err(_) => ResultKind::OtherErr,
+        }
     }
 }
 impl<T> CheckResult<T> for Probe<T> {}

@@ -23,7 +23,7 @@ use tower_service::Service;
 
 use super::{
     FromArguments, HandlerCall, HandlerFuture, Idempotent, Options, VerdictRule,
-    context::BelowLayer,
+    context::BelowLayer, handler_bounds::ResultKind,
 };
 use crate::{
     error::{Error, ErrorKind},
@@ -74,8 +74,6 @@ use crate::{
 ///   been cancelled. Any other response frees the key. A [`Verdict`] changes this.
 /// - Keep a batch route (one that dispatches several inner requests) out of the layer if it copies
 ///   its request extensions to the inner requests.
-/// - **The router must come from Axum 0.8.** The layer also compiles with Axum 0.7, but does not
-///   see the whole path there, so inside `nest` it can replay the response of another route.
 /// - A gRPC request with a key is rejected. For gRPC, JSON-RPC, MCP and GraphQL, use
 ///   [`handle_rpc`](crate::guide::rpc) instead of this layer.
 #[derive(Clone)]
@@ -266,9 +264,7 @@ impl IdempotencyLayer {
 
     async fn handle<S>(&self, mut request: Request, mut inner: S) -> Response
     where
-        S: Service<Request, Response: IntoResponse, Error = Infallible, Future: Send>
-            + Send
-            + 'static,
+        S: Service<Request, Response = Response, Error = Infallible, Future: Send> + Send + 'static,
     {
         if let Some(runtime) = &self.runtime {
             request.extensions_mut().insert(runtime.clone());
@@ -293,7 +289,7 @@ impl IdempotencyLayer {
                 HandlerCall {
                     values: FromArguments::default(),
                     transaction: None,
-                    is_error_without_status: |_| false,
+                    result_kind: |_| ResultKind::Ok,
                     future: Box::pin(async move { inner.call(request).await.into_response() }),
                 }
             });
@@ -323,8 +319,12 @@ impl<S> Layer<S> for IdempotencyLayer {
     }
 }
 
-/// The service of an [`IdempotencyLayer`]. Requests and responses can have any body. The inner
-/// service must turn its errors into responses, as every service of an Axum router does.
+/// The service of an [`IdempotencyLayer`]. Requests can have any body.
+///
+/// The inner service must return Axum's [`Response`], and must turn its errors into responses, as
+/// every route of Axum does. So the layer does not compile on a router of another Axum version,
+/// whose routes it could not tell apart. If a layer directly below this one changes the type of the
+/// body, put `.map_response(IntoResponse::into_response)` between the two.
 #[derive(Debug, Clone)]
 pub struct IdempotencyService<S> {
     inner: S,
@@ -350,7 +350,7 @@ impl<S> IdempotencyService<S> {
 
 impl<S, B> Service<Request<B>> for IdempotencyService<S>
 where
-    S: Service<Request, Response: IntoResponse, Error = Infallible, Future: Send>
+    S: Service<Request, Response = Response, Error = Infallible, Future: Send>
         + Clone
         + Send
         + 'static,

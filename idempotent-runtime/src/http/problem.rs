@@ -5,17 +5,17 @@ use std::sync::Once;
 use axum::{
     body::Body,
     extract::MatchedPath,
-    http::{Extensions, HeaderName, HeaderValue, Method, StatusCode, header},
-    response::Response,
+    http::{Extensions, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts},
+    response::{IntoResponse, Response},
 };
 
 use crate::{
     engine::Rejection,
     error::Error,
+    key::KeySource,
     protocol::{ProblemDetails, RetryAdvice, UNFINISHED_HEADER},
     record::RecordedResponse,
     runtime::Runtime,
-    telemetry::metrics::RouteMetrics,
 };
 
 /// The problem type of a response whose status explains the problem (RFC 9457, section 4.2.1).
@@ -29,6 +29,8 @@ const GRPC_DETAIL: &str =
 #[cfg_attr(not(feature = "workflow"), expect(dead_code, reason = "workflows"))]
 pub(super) enum Problem<'a> {
     KeyMissing,
+    /// The request has its key in this header, which the service does not read.
+    KeyInOtherHeader(&'a HeaderName),
     /// The reason. In the response it follows the name of the header, for example: "is blank".
     KeyMalformed(&'static str),
     /// The value of the option `key` is missing, although the handler requires a key.
@@ -45,6 +47,11 @@ pub(super) enum Problem<'a> {
     Misconfigured,
     /// The engine does not let the request run.
     Rejected(Rejection),
+    /// Like [`Rejection::InFlight`], for a handler with the option `key`. Some senders of webhooks
+    /// retry only after a 5xx, so a 409 would lose the event if the first attempt then fails.
+    EventInFlight,
+    /// The transaction was rolled back, but the response of the handler looks like a success.
+    RolledBack,
     /// An earlier attempt has succeeded, but the body of its response was not stored. This is the
     /// rest of that response.
     ResponseUnavailable(&'a RecordedResponse),
@@ -62,8 +69,6 @@ pub(super) enum Problem<'a> {
     BodyUnreadable,
     /// The client has exceeded `upload_timeout`.
     UploadStalled,
-    /// A gRPC request has a key.
-    Grpc,
 }
 
 /// What a response says about a problem.
@@ -80,6 +85,13 @@ struct Description {
 }
 
 impl Problem<'_> {
+    pub(super) fn of_rejection(rejection: Rejection, key_source: KeySource) -> Self {
+        match (rejection, key_source) {
+            (Rejection::InFlight, KeySource::Argument) => Self::EventInFlight,
+            _ => Self::Rejected(rejection),
+        }
+    }
+
     /// `header` and `reused_status` come from the protocol of the runtime.
     fn describe(&self, header: &str, reused_status: Option<StatusCode>) -> Description {
         match self {
@@ -93,6 +105,13 @@ impl Problem<'_> {
                     "This operation needs the `{header}` header: send a new key with each new \
                      request, and the same key with its retries."
                 ),
+            },
+            Self::KeyInOtherHeader(sent) => Description {
+                detail: format!(
+                    "This service does not read the `{sent}` header, so it could not recognize a \
+                     retry. The request was not processed: send the key in the `{header}` header."
+                ),
+                ..Self::KeyMissing.describe(header, reused_status)
             },
             Self::KeyMalformed(why) => Description {
                 status: StatusCode::BAD_REQUEST,
@@ -182,14 +201,6 @@ impl Problem<'_> {
                 title: "Bad Request",
                 detail: "The request body ended before it was complete.".to_owned(),
             },
-            Self::Grpc => Description {
-                status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
-                name: BLANK,
-                retry: None,
-                has_retry_after: false,
-                title: "Unsupported Media Type",
-                detail: GRPC_DETAIL.to_owned(),
-            },
             Self::CallerUnidentified => Description {
                 status: StatusCode::INTERNAL_SERVER_ERROR,
                 name: "caller-unidentified",
@@ -253,6 +264,14 @@ impl Problem<'_> {
                     .to_owned(),
             },
             Self::Rejected(rejection) => describe_rejection(*rejection, reused_status),
+            Self::EventInFlight => Description {
+                status: StatusCode::SERVICE_UNAVAILABLE,
+                ..describe_rejection(Rejection::InFlight, reused_status)
+            },
+            Self::RolledBack => Description {
+                detail: "This attempt has failed, and its changes were not saved.".to_owned(),
+                ..describe_rejection(Rejection::TransactionFailed, reused_status)
+            },
         }
     }
 
@@ -446,22 +465,6 @@ pub(super) fn rejection_name(rejection: Rejection) -> &'static str {
     describe_rejection(rejection, None).name
 }
 
-/// The response to a request that the engine has rejected.
-pub(super) fn reject(
-    rejection: Rejection,
-    runtime: &Runtime,
-    metrics: &RouteMetrics,
-    reference: Option<String>,
-) -> Response {
-    match rejection {
-        Rejection::KeyReused | Rejection::KeyInUse => metrics.conflict("body_mismatch"),
-        Rejection::InFlight => metrics.conflict("in_flight"),
-        Rejection::OutcomeUnknown => metrics.conflict("outcome_unknown"),
-        _ => {}
-    }
-    Problem::Rejected(rejection).response_with(Some(runtime), reference)
-}
-
 /// Returns a 500 for a request that has a key or needs a transaction, because no runtime is
 /// installed.
 pub(super) fn no_runtime(method: &Method, extensions: &Extensions) -> Response {
@@ -476,19 +479,22 @@ pub(super) fn no_runtime(method: &Method, extensions: &Extensions) -> Response {
     Problem::Misconfigured.response(None)
 }
 
-/// Rejects a gRPC request with a key.
-pub(super) fn reject_grpc(extensions: &Extensions, runtime: &Runtime) -> Response {
-    const UNIMPLEMENTED: HeaderValue = HeaderValue::from_static("12");
+/// Rejects a gRPC request with a key. The protocol wants an error as a 200 with its own content type,
+/// and a client such as grpc-java ignores `grpc-status` in a response of another type.
+pub(super) fn reject_grpc(request: &Parts) -> Response {
+    const UNIMPLEMENTED: &str = "12";
     tracing::error!(
-        route = extensions.get::<MatchedPath>().map(MatchedPath::as_str),
+        route = request.extensions.get().map(MatchedPath::as_str),
         "a gRPC request with an idempotency key is rejected: take gRPC routes out of \
          `IdempotencyLayer`, and call `IdempotencyRuntime::handle_rpc` in their methods"
     );
-    let mut response = Problem::Grpc.response(Some(runtime));
-    let headers = response.headers_mut();
-    headers.insert("grpc-status", UNIMPLEMENTED);
-    headers.insert("grpc-message", HeaderValue::from_static(GRPC_DETAIL));
-    response
+    let content_type = request.headers.get(header::CONTENT_TYPE);
+    let content_type = content_type.map(|value| [(header::CONTENT_TYPE, value.clone())]);
+    let status = [
+        ("grpc-status", UNIMPLEMENTED),
+        ("grpc-message", GRPC_DETAIL),
+    ];
+    (content_type, status, ()).into_response()
 }
 
 /// Warns once that no runtime is installed. Requests without a key still work, so without this

@@ -6,7 +6,7 @@ use axum::{
     response::Response,
 };
 
-use super::problem::{Problem, reject};
+use super::problem::Problem;
 use crate::{
     engine::Rejection,
     record::{Record, RecordedResponse},
@@ -67,7 +67,8 @@ pub(super) fn replay(
     metrics: &RouteMetrics,
 ) -> Response {
     let Some(record) = record.response() else {
-        return reject(Rejection::OutcomeUnknown, runtime, metrics, None);
+        Rejection::OutcomeUnknown.count(metrics);
+        return Problem::Rejected(Rejection::OutcomeUnknown).response(Some(runtime));
     };
     let Some(body) = record.body.as_ref().filter(|_| encodings.accepts(record)) else {
         metrics.conflict("response_unavailable");

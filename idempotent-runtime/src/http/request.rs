@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     body::has_content_type,
-    engine::{KeyHolder, Request},
+    engine::{KeyHolder, Rejection, Request},
     key::{
         self, Comparison, Fingerprint, IdempotencyKey, Identity, KeySource, ParsedKey, Part, Scope,
         Subject, is_json, is_repeated, without_names,
@@ -149,6 +149,14 @@ impl KeyedRequest {
         problem.response(Some(&self.runtime))
     }
 
+    /// Returns the response to a request that the engine has rejected. It shows the `reference` of
+    /// an unfinished workflow.
+    pub(super) fn reject(&self, rejection: Rejection, reference: Option<String>) -> Response {
+        rejection.count(self.metrics);
+        let problem = Problem::of_rejection(rejection, self.key_source);
+        problem.response_with(Some(&self.runtime), reference)
+    }
+
     /// Compares retries by the values of the option `compare`, instead of the body.
     pub(super) fn set_compared(&mut self, compared: Vec<u8>) {
         self.body = compared.into();
@@ -174,8 +182,8 @@ impl KeyedRequest {
         }
         let caller = match subject {
             Some(subject) if subject.name().is_none() => Ok(Identity::Unknown(
-                "the value of the option `subject` is blank, or is JSON with a number that may \
-                 have been rounded"
+                "the value of the option `subject` is blank, consists of missing values such as \
+                 `null:null`, or is JSON with a number that may have been rounded"
                     .to_owned(),
             )),
             Some(_) => Ok(Identity::Known),
@@ -183,10 +191,6 @@ impl KeyedRequest {
         };
         match caller.map_err(|response| *response)? {
             Identity::Known => {}
-            Identity::SubjectIgnored => {
-                let warnings = &self.runtime.warnings;
-                warnings.log_once(options.handler_id(), &Warning::SubjectIgnored);
-            }
             Identity::Ambiguous(header) => {
                 return Err(Problem::HeaderRepeated(&header).response(Some(&self.runtime)));
             }

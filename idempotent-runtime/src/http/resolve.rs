@@ -4,7 +4,12 @@ use std::sync::Arc;
 
 use axum::response::Response;
 
-use super::{Options, extract::Key, problem::Problem, request::KeyedRequest};
+use super::{
+    Options,
+    extract::{Key, OtherHeader},
+    problem::Problem,
+    request::KeyedRequest,
+};
 use crate::{
     key::{KeySource, ParsedKey},
     runtime::{self, Runtime},
@@ -58,10 +63,8 @@ impl Key {
                 other_header,
             } => {
                 let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
-                if let (Some(runtime), Some(sent)) = (runtime, other_header) {
-                    let expected = runtime.settings.header.clone();
-                    let warning = Warning::OtherKeyHeader { sent, expected };
-                    runtime.warnings.log_once(options.handler_id(), &warning);
+                if let (Some(runtime), Some(other_header)) = (runtime, other_header) {
+                    check_other_header(other_header, options, runtime)?;
                 }
                 if is_required(runtime) {
                     return Err(Problem::KeyMissing.response(runtime));
@@ -74,6 +77,27 @@ impl Key {
             context.begin(None);
         }
         Ok(None)
+    }
+}
+
+/// Rejects a request whose client would retry it in the belief that it has sent a key.
+fn check_other_header(
+    header: OtherHeader,
+    options: &Options<'_>,
+    runtime: &Runtime,
+) -> Result<(), Response> {
+    let expected = runtime.settings.header.clone();
+    let warn = |warning| runtime.warnings.log_once(options.handler_id(), &warning);
+    match header {
+        OtherHeader::Similar(sent) => {
+            warn(Warning::OtherKeyHeader { sent, expected });
+            Ok(())
+        }
+        OtherHeader::WellKnown(sent) => {
+            let response = Problem::KeyInOtherHeader(&sent).response(Some(runtime));
+            warn(Warning::KeyHeaderRejected { sent, expected });
+            Err(response)
+        }
     }
 }
 

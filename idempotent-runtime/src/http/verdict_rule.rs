@@ -54,6 +54,15 @@ impl VerdictRule {
         }
     }
 
+    /// True if a function of the application decides for a response without a verdict.
+    pub(super) fn has_function(&self, runtime: &Runtime) -> bool {
+        let has_own_function = match self {
+            Self::Attribute(function) => function.is_some(),
+            Self::Layer { function, .. } => function.is_some(),
+        };
+        has_own_function || runtime.has_verdict_function()
+    }
+
     /// Below the layer, the extractors of the handler run after the claim.
     pub(super) fn is_layer(&self) -> bool {
         matches!(self, Self::Layer { .. })

@@ -24,6 +24,7 @@ use crate::{
     engine::{Lease, Rejection, Request},
     error::OneLine,
     journal::WEEK,
+    key::KeySource,
     openapi::{RequiredKey, WithWorkflow},
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::Runtime,
@@ -230,7 +231,10 @@ async fn run(
                 Some(record) => replay(&record),
                 // The handler may have seen the effects of another attempt, such as an empty cart.
                 None if attempt.is_overtaken() || claim.is_some_and(|claim| claim.is_lost()) => {
-                    unfinished(problem(Problem::Rejected(Rejection::InFlight)))
+                    unfinished(problem(Problem::of_rejection(
+                        Rejection::InFlight,
+                        keyed.key_source,
+                    )))
                 }
                 None => without_release(response),
             };
@@ -241,7 +245,7 @@ async fn run(
         Ok(Finished::Replay(record)) => replay(&record),
         Err(end) => unfinished(match end.pending_response {
             Some(response) => pending(response, &request, &keyed.runtime),
-            None => problem(problem_of(end.failure.kind)),
+            None => problem(problem_of(end.failure.kind, keyed.key_source)),
         }),
     }
 }
@@ -289,22 +293,23 @@ fn misconfigured(handler: &str, runtime: Option<&Runtime>, mistake: &str) -> Res
     Problem::Misconfigured.response(runtime)
 }
 
-fn problem_of(failure: FailureKind) -> Problem<'static> {
+fn problem_of(failure: FailureKind, key_source: KeySource) -> Problem<'static> {
+    let rejected = |rejection| Problem::of_rejection(rejection, key_source);
     let step = match failure {
         FailureKind::Step(step) => step,
         FailureKind::Workflow | FailureKind::Panic => return Problem::WorkflowFailed,
-        FailureKind::NotClosed(rejection) => return Problem::Rejected(rejection),
+        FailureKind::NotClosed(rejection) => return rejected(rejection),
     };
     match step {
         StepErrorKind::Waiting
         | StepErrorKind::Failed
         | StepErrorKind::Timeout
         | StepErrorKind::ShuttingDown => Problem::WorkflowFailed,
-        StepErrorKind::OutcomeUnknown => Problem::Rejected(Rejection::OutcomeUnknown),
+        StepErrorKind::OutcomeUnknown => rejected(Rejection::OutcomeUnknown),
         StepErrorKind::Diverged => Problem::StepsDiverged,
-        StepErrorKind::LeaseLost => Problem::Rejected(Rejection::InFlight),
-        StepErrorKind::StoreUnavailable => Problem::Rejected(Rejection::StoreUnavailable),
-        StepErrorKind::JournalFull => Problem::Rejected(Rejection::WorkflowParked),
+        StepErrorKind::LeaseLost => rejected(Rejection::InFlight),
+        StepErrorKind::StoreUnavailable => rejected(Rejection::StoreUnavailable),
+        StepErrorKind::JournalFull => rejected(Rejection::WorkflowParked),
         StepErrorKind::InvalidResult | StepErrorKind::Misuse => Problem::Misconfigured,
     }
 }

@@ -10,10 +10,18 @@ use axum::{
 
 use super::{
     idempotency_key::KeySource,
+    placeholder::{has_value, is_placeholder},
     storage_key::{Part, Scope},
 };
 
 const CREDENTIAL_HEADERS: [&str; 4] = ["authorization", "cookie", "x-api-key", "x-auth-token"];
+
+const SUBJECT_IGNORED: &str = "the request has a `Subject`, but the `Caller` of the runtime \
+    ignores it, so users with the same token or address, and all users of `Caller::shared()`, \
+    would get each other's responses. If each token belongs to one user, stop inserting the \
+    `Subject`, which keeps the stored keys. Otherwise build the runtime with `Caller::subject()`. \
+    Retries of earlier requests then run again, so read the section on moving to another store in \
+    `guide::upgrades` first";
 
 /// The name of a caller, such as the id of a user or an account.
 ///
@@ -36,9 +44,10 @@ pub struct Subject(Arc<str>);
 impl Subject {
     /// Returns the subject with this name.
     ///
-    /// If the name is blank, or is the text `null` or `""`, the request counts as having no
-    /// subject. Missing JSON values are formatted that way, so these names identify nobody. If
-    /// users can choose such a name, identify them by their ids instead.
+    /// If the name is blank, is the text `null` or `""`, or joins nothing but missing values, as
+    /// `null:null` and `:` do, the request counts as having no subject. Missing JSON values are
+    /// formatted that way, so these names identify nobody. If users can choose such a name,
+    /// identify them by their ids instead.
     pub fn new(name: impl fmt::Display) -> Self {
         Self(name.to_string().into())
     }
@@ -49,12 +58,11 @@ impl Subject {
         &self.0
     }
 
-    /// The name, or `None` if it is blank or a blank JSON string.
+    /// The name, or `None` if it is blank or joins nothing but missing values. A single word such
+    /// as `None` can be the name of a user.
     pub(crate) fn name(&self) -> Option<&str> {
-        let is_blank = |name: &str| name.trim().is_empty();
-        let is_blank_json = self.0.starts_with('"')
-            && serde_json::from_str(&self.0).is_ok_and(|name: String| is_blank(&name));
-        (!is_blank(&self.0) && !is_blank_json).then_some(&*self.0)
+        let name = &*self.0;
+        (has_value(name) || is_placeholder(name)).then_some(name)
     }
 
     /// Like [`name`](Self::name), but also `None` for `null`. Only the option `subject` knows the
@@ -91,6 +99,9 @@ enum Source {
 /// Two callers never share a record, even if both send the same key. [`or`](Self::or) adds another
 /// way to find the caller, for requests whose caller is still unknown. If the caller cannot be
 /// identified, the request gets a 500, and the log says what to add.
+///
+/// A request also gets a 500 if it has a [`Subject`], but would be identified by its token, its
+/// address or as the [`shared`](Self::shared) caller, because these can stand for several subjects.
 #[derive(Clone)]
 pub struct Caller {
     sources: Vec<Source>,
@@ -105,9 +116,12 @@ impl Caller {
         Source::Subject.into()
     }
 
-    /// The credentials of `Authorization: Bearer` or `Basic`. The store gets only a digest of them.
+    /// The credentials of `Authorization: Bearer` or `Basic`, for API keys that rarely change. The
+    /// store gets only a digest of them, and the library does not verify them.
     ///
     /// A client with new credentials counts as a new caller, so its retry runs the handler again.
+    /// For tokens that clients refresh, use [`subject`](Self::subject).
+    ///
     /// Other schemes, such as `Digest`, identify nobody, because their header is different in each
     /// attempt. A request with two `Authorization` headers gets a 400.
     #[must_use]
@@ -247,7 +261,7 @@ impl Caller {
                 let ignores_subject = !matches!(part, Part::Subject)
                     && parts.extensions.get().and_then(by_name).is_some();
                 return Ok(if ignores_subject {
-                    Identity::SubjectIgnored
+                    Identity::Unknown(SUBJECT_IGNORED.to_owned())
                 } else {
                     Identity::Known
                 });
@@ -325,8 +339,6 @@ impl Caller {
 /// Whether the caller of a request is known.
 pub(crate) enum Identity {
     Known,
-    /// The caller is known, but not by the [`Subject`] that the request has.
-    SubjectIgnored,
     /// The caller is unknown, for this reason.
     Unknown(String),
     /// The request has this header more than once.

@@ -6,6 +6,7 @@
 
 mod caller;
 mod idempotency_key;
+mod placeholder;
 #[cfg_attr(not(feature = "workflow"), expect(dead_code, reason = "workflows"))]
 mod storage_key;
 mod fingerprint;

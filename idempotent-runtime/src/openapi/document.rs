@@ -35,8 +35,8 @@ pub(crate) const RESPONSES: [(u16, &str); 4] = [
     ),
     (
         503,
-        "The idempotency store is unavailable, or the service is overloaded or shutting down. \
-         Retry with the same key.",
+        "The idempotency store is unavailable, the service is overloaded or shutting down, or an \
+         earlier delivery of this event is in flight. Retry with the same key.",
     ),
 ];
 

@@ -34,8 +34,8 @@ use crate::{
     once::RunOnce,
     protocol::Protocol,
     rpc::{self, RpcError},
-    settings::{OnStoreFailure, Settings},
-    store::{Encryption, Journals, MemoryStore, Store},
+    settings::Settings,
+    store::{Encryption, MemoryStore, Store},
     telemetry::{metrics, warnings::Warnings},
     verdict::Verdict,
 };
@@ -261,9 +261,10 @@ impl IdempotencyRuntime {
     /// Each command may take as long as `store_timeout`. Stores that are only for
     /// [transactions](RuntimeBuilder::transactions) are not checked.
     ///
-    /// While [`Health::is_guarded`] is `false`, new requests fail open (they run unprotected) or
-    /// get a 503. All replicas report this at the same time, so a readiness check that depends on
-    /// it takes the whole service out of the load balancer. Base readiness on the store's health
+    /// While [`Health::is_guarded`] is `false`, new requests with a key get a 503, unless their
+    /// handler fails open. All replicas report this at the same time, so a readiness check that
+    /// depends on it takes the whole service out of the load balancer. Base readiness on the
+    /// store's health
     /// [only if the service is useless without its store](crate::guide::stores#readiness).
     /// Otherwise, report readiness and the store's health on separate routes:
     ///
@@ -278,7 +279,7 @@ impl IdempotencyRuntime {
     /// }
     ///
     /// let routes: Router<IdempotencyRuntime> = Router::new()
-    ///     // GET routes and handlers that fail open still work while the store is down.
+    ///     // GET routes and requests without a key still work while the store is down.
     ///     .route("/ready", get(async || StatusCode::OK))
     ///     .route("/status/store", get(store_status));
     /// # drop(routes);
@@ -307,6 +308,10 @@ impl Runtime {
             None if response.status.is_success() => Verdict::Store,
             None => Verdict::Release,
         }
+    }
+
+    pub(crate) fn has_verdict_function(&self) -> bool {
+        self.verdict.is_some()
     }
 }
 
@@ -362,7 +367,8 @@ impl RuntimeBuilder {
         self
     }
 
-    /// Where claims and records are stored. Default [`MemoryStore::new`].
+    /// Where claims and records are stored. Default [`MemoryStore::new`]. A runtime with workflows
+    /// or with a separate store for transactions has no default, so it needs this call.
     pub fn store(mut self, store: impl Store) -> Self {
         self.store = Some(Arc::new(store));
         self
@@ -473,18 +479,21 @@ impl RuntimeBuilder {
     /// # Errors
     ///
     /// [`ErrorKind::Configuration`] if values are out of range, if a setting contradicts the
-    /// protocol or the store, or if a workflow cannot run. The message names all mistakes.
+    /// protocol or the store, if the store is missing or cannot protect several replicas as it is
+    /// set up, or if a workflow cannot run. The message names all mistakes.
     pub fn build(mut self) -> Result<IdempotencyRuntime, Error> {
         let mut problems = self.protocol.apply(&mut self.settings);
         problems.extend(self.settings.problems());
         if let Some(store) = &self.store {
             problems.extend(self.settings.require_store_timeout(store.timeout()));
-            // The handlers usually write to the same database. So if they could write while it
-            // counts as down, that diagnosis was probably wrong.
-            let is_sql = store.journals().and_then(Journals::sql_store).is_some();
-            if is_sql && !self.settings.is_chosen("on_store_failure") {
-                self.settings.on_store_failure = OnStoreFailure::Closed;
-            }
+            problems.extend(store.check_setup());
+        } else if !self.transactions.is_empty() {
+            problems.push(
+                "`transactions` is called without `store`, so all other handlers would keep their \
+                 records in memory: replace `.transactions(..)` with `.store(..)`, or add a \
+                 `.store(..)` for them"
+                    .to_owned(),
+            );
         }
         problems.extend(self.caller.problems());
         problems.extend(self.workflow_problems());
@@ -539,7 +548,6 @@ impl RuntimeBuilder {
         } else {
             self.settings.warn_of_short_leases();
         }
-        store.warn_at_start();
         metrics::describe();
         let has_workflows = !self.workflows.is_empty();
         let engine = Engine::new(

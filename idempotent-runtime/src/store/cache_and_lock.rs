@@ -108,12 +108,13 @@ pub trait Cache: Send + Sync + 'static {
 /// lost midway.
 ///
 /// Set the lock with [`lock`](Self::lock). Otherwise the store uses
-/// [the lock of the cache](Cache::lock). If the cache has none, the store uses a [`StripedLock`].
+/// [the lock of the cache](Cache::lock). If the cache has none and is not
+/// [shared](Cache::is_shared), the store uses a [`StripedLock`]. With a shared cache and no lock,
+/// [`build`](crate::RuntimeBuilder::build) fails.
 ///
 /// **Replicas must share both the cache and the lock.** With separate caches, a retry on another
 /// replica runs again. With separate locks, two concurrent duplicates both run. So the runtime logs
-/// a warning at start-up, unless [the cache](Cache::is_shared) and [the
-/// lock](DistributedLock::is_shared) both say that they are shared.
+/// a warning at start-up if the cache or [the lock](DistributedLock::is_shared) is not shared.
 ///
 /// This store has no namespace. If two services use one cache, let your [`Cache`] put the name of
 /// the service before each key. Otherwise one service can skip a webhook that the other has
@@ -187,6 +188,8 @@ pub trait Cache: Send + Sync + 'static {
 pub struct LockedStore<C> {
     cache: Arc<C>,
     lock: Arc<dyn DistributedLock>,
+    /// False if neither the application nor the cache has provided a lock.
+    has_chosen_lock: bool,
 }
 
 impl<C: Cache> LockedStore<C> {
@@ -195,10 +198,10 @@ impl<C: Cache> LockedStore<C> {
         // Two stores in one process may use the same cache.
         static PROCESS_LOCK: Lazy<StripedLock> = Lazy::new(StripedLock::new);
         RouteMetrics::unknown().begin_failures(&["read", "write", "lock"]);
+        let lock = cache.lock();
         Self {
-            lock: cache
-                .lock()
-                .unwrap_or_else(|| Arc::new(PROCESS_LOCK.clone())),
+            has_chosen_lock: lock.is_some(),
+            lock: lock.unwrap_or_else(|| Arc::new(PROCESS_LOCK.clone())),
             cache: Arc::new(cache),
         }
     }
@@ -209,6 +212,7 @@ impl<C: Cache> LockedStore<C> {
     pub fn lock(self, lock: impl DistributedLock) -> Self {
         Self {
             lock: Arc::new(lock),
+            has_chosen_lock: true,
             ..self
         }
     }
@@ -361,14 +365,23 @@ impl<C: Cache> Store for LockedStore<C> {
         Duration::from_secs(1)
     }
 
-    fn warn_at_start(&self) {
+    fn check_setup(&self) -> Option<String> {
         const CACHE: &str = "use a cache that all replicas share, such as a `RedisCache`. If yours \
             is shared, return true from `Cache::is_shared`";
         const LOCK: &str = "pass a shared lock, such as a `RedisLock`, to `LockedStore::lock`. A \
             `RedisCache` has its own, so there remove this call. If your lock is shared, return \
             true from `DistributedLock::is_shared`";
         let unshared = match (self.cache.is_shared(), self.lock.is_shared()) {
-            (true, true) => return,
+            (true, true) => return None,
+            (true, false) if !self.has_chosen_lock => {
+                return Some(
+                    "a `LockedStore` has a shared cache but no lock, so duplicates on two replicas \
+                     would both run: add `.lock(..)` to `LockedStore::new(..)`, with a shared lock \
+                     such as a `RedisLock`, or with `StripedLock::new()` if the service never runs \
+                     in two processes"
+                        .to_owned(),
+                );
+            }
             (false, true) => {
                 format!("its cache, so a retry on another replica runs again: {CACHE}")
             }
@@ -384,6 +397,7 @@ impl<C: Cache> Store for LockedStore<C> {
             "a `LockedStore` protects only one process, because other replicas do not share \
              {unshared}"
         );
+        None
     }
 }
 
@@ -392,6 +406,7 @@ impl<C> Clone for LockedStore<C> {
         Self {
             cache: Arc::clone(&self.cache),
             lock: Arc::clone(&self.lock),
+            has_chosen_lock: self.has_chosen_lock,
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
     error::Error,
     key::Namespace,
-    settings::at_least,
+    settings::{RETENTION_BOUNDS, at_least},
     store,
     telemetry::metrics::{self, RouteMetrics},
 };
@@ -43,14 +43,18 @@ const RECORD_OVERHEAD: usize = 350;
 const HEADER_OVERHEAD: usize = 80;
 /// A full store drops the responses of records above this size before it evicts a record.
 const LARGE_RECORD_BYTES: usize = 4 << 10;
+/// [`WhenFull::EvictOld`] keeps each record for the shortest retention that a runtime allows.
+const MIN_EVICTION_AGE: Duration = *RETENTION_BOUNDS.start();
+/// A full store logs what it discards at most once in this time.
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// Each write also removes up to this many expired records. The limit keeps writes fast.
 const MAX_EXPIRED_PER_WRITE: usize = 2;
 
 /// Keeps claims and records in the memory of this process. All clones share the same entries.
 ///
-/// The records are lost when the process ends. A full store evicts old records or rejects requests
-/// with new keys: see [`when_full`](Self::when_full). The store never evicts the claim of a
-/// running handler.
+/// The records are lost when the process ends. A full store evicts old records, and otherwise
+/// rejects requests with new keys: see [`when_full`](Self::when_full). The store never evicts the
+/// claim of a running handler.
 ///
 /// Journals (the saved progress of workflows) are never evicted either, and neither are the records
 /// that replace them when their workflows end. Once they use half of
@@ -75,6 +79,8 @@ pub struct MemoryStore {
     pinned_bytes: Arc<AtomicUsize>,
     /// The part of `stored_bytes` that the records in [`Shard::large`] need.
     large_bytes: Arc<AtomicUsize>,
+    /// When the store last logged that it is full.
+    logged_at: Arc<Mutex<Option<Instant>>>,
     clock: StoreClock,
     namespace: Option<Namespace>,
     max_bytes: usize,
@@ -86,16 +92,21 @@ pub struct MemoryStore {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum WhenFull {
-    /// The oldest records are evicted before their retention expires. If a client retries a request
-    /// whose record was evicted, the handler runs again. The metric `idempotency.evicted` counts
-    /// the evicted records, and `idempotency.effective_retention` shows how old they were.
+    /// Like [`Evict`](Self::Evict), but only records that are older than an hour are evicted, so a
+    /// flood of requests cannot make a recent request run again. If there are none, the store acts as
+    /// with [`Reject`](Self::Reject). A flood can therefore block new keys for up to an hour.
+    #[default]
+    EvictOld,
+    /// The oldest records are evicted before their retention expires, however recent they are. If a
+    /// client retries a request whose record was evicted, the handler runs again. The store logs a
+    /// warning, the metric `idempotency.evicted` counts the evicted records, and
+    /// `idempotency.effective_retention` shows how old they were.
     ///
     /// Records above 4 KiB get at most half of a full store, so a few large responses cannot evict
     /// all other records. If large records need more room than that, the store drops the responses
     /// of the oldest ones, but keeps their keys. A retry of such a request gets a 409, and the
     /// handler does not run. The metric `idempotency.unreplayable` counts these responses with the
     /// reason `full`. With encryption, the retry gets a 503 instead.
-    #[default]
     Evict,
     /// Requests with new keys get a 503 until records have expired, even with
     /// `on_store_failure = "open"`.
@@ -107,7 +118,7 @@ pub enum WhenFull {
 }
 
 impl MemoryStore {
-    /// Creates a store of at most 256 MiB that evicts the oldest records when it is full.
+    /// Creates a store of at most 256 MiB, with the policy [`WhenFull::EvictOld`].
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -115,10 +126,11 @@ impl MemoryStore {
             stored_bytes: Arc::default(),
             pinned_bytes: Arc::default(),
             large_bytes: Arc::default(),
+            logged_at: Arc::default(),
             clock: StoreClock::default(),
             namespace: None,
             max_bytes: DEFAULT_MAX_BYTES,
-            when_full: WhenFull::Evict,
+            when_full: WhenFull::default(),
         }
     }
 
@@ -148,7 +160,7 @@ impl MemoryStore {
         Ok(self)
     }
 
-    /// Sets the policy for a full store. Default: [`WhenFull::Evict`].
+    /// Sets the policy for a full store. Default: [`WhenFull::EvictOld`].
     #[must_use]
     pub fn when_full(mut self, when_full: WhenFull) -> Self {
         self.when_full = when_full;
@@ -201,12 +213,12 @@ impl MemoryStore {
     /// If there is no room for the response, returns a record without it. Then a retry gets a 409,
     /// and the handler does not run.
     fn fit(&self, record: Arc<Record>) -> Arc<Record> {
+        let max_overfull_bytes = self.max_bytes.saturating_add(self.max_bytes / 8);
+        let room_left = max_overfull_bytes.saturating_sub(self.stored_bytes());
         let room = match self.when_full {
+            WhenFull::EvictOld => room_left.min(self.room_for_large_records()),
             WhenFull::Evict => self.room_for_large_records(),
-            WhenFull::Reject => self
-                .max_bytes
-                .saturating_add(self.max_bytes / 8)
-                .saturating_sub(self.stored_bytes()),
+            WhenFull::Reject => room_left,
         };
         fit_into(room, record)
     }
@@ -243,31 +255,59 @@ impl MemoryStore {
         true
     }
 
-    /// Evicts the oldest records while the store is full. With [`WhenFull::Reject`], removes only
-    /// expired records.
-    fn make_room(&self, now: Instant) {
+    /// Removes what the policy allows, oldest first, while the store is full. Returns false if new
+    /// keys must be rejected.
+    fn make_room(&self, now: Instant) -> bool {
         while self.is_full() {
-            if self.when_full == WhenFull::Evict && self.drop_large_response() {
+            if self.when_full != WhenFull::Reject && self.drop_large_response() {
+                self.log_full(now);
                 continue;
             }
-            let oldest = self.shards.iter().filter_map(|shard| {
-                let written = shard.lock().records.front()?.1.written;
+            let removable = self.shards.iter().filter_map(|shard| {
+                let written = self.removable_record(&shard.lock(), now)?.written;
                 Some((written, shard))
             });
-            let Some((_, shard)) = oldest.min_by_key(|(written, _)| *written) else {
-                return;
+            let Some((_, shard)) = removable.min_by_key(|(written, _)| *written) else {
+                return self.when_full == WhenFull::Evict;
             };
             let mut shard = shard.lock();
-            if let Some((_, oldest)) = shard.records.front()
-                && !oldest.is_expired(now)
-            {
-                if self.when_full == WhenFull::Reject {
-                    return;
-                }
-                metrics::evicted(1);
-                metrics::effective_retention(now.saturating_duration_since(oldest.written));
-            }
+            // Another thread may have removed that record.
+            let Some(oldest) = self.removable_record(&shard, now) else {
+                continue;
+            };
+            let evicted_age = (!oldest.is_expired(now)).then(|| oldest.age(now));
             self.remove_oldest(&mut shard);
+            drop(shard);
+            if let Some(age) = evicted_age {
+                metrics::evicted(1);
+                metrics::effective_retention(age);
+                self.log_full(now);
+            }
+        }
+        true
+    }
+
+    /// The oldest record of the shard, if a full store may remove it.
+    fn removable_record<'a>(&self, shard: &'a Shard, now: Instant) -> Option<&'a StoredRecord> {
+        let (_, oldest) = shard.records.front()?;
+        let may_evict = match self.when_full {
+            WhenFull::EvictOld => oldest.age(now) >= MIN_EVICTION_AGE,
+            WhenFull::Evict => true,
+            WhenFull::Reject => false,
+        };
+        (may_evict || oldest.is_expired(now)).then_some(oldest)
+    }
+
+    fn log_full(&self, now: Instant) {
+        let mut logged_at = self.logged_at.lock();
+        if logged_at.is_none_or(|logged_at| now >= logged_at + LOG_INTERVAL) {
+            *logged_at = Some(now);
+            drop(logged_at);
+            tracing::warn!(
+                "the memory store is full, so it discards large responses and old records before \
+                 their retention ends. A retry then gets a 409 or runs again: raise `max_bytes` \
+                 with `MemoryStore::try_max_bytes`, or use a store on a server"
+            );
         }
     }
 
@@ -300,15 +340,14 @@ impl MemoryStore {
 
     /// Fails if `new` begins work for which there is no room. The outcome of work that has already
     /// begun is always accepted.
-    fn check_room(&self, new: &Entry, stored: Option<&Entry>) -> Result<(), StoreError> {
-        let rejects_new_keys = self.when_full == WhenFull::Reject && self.is_full();
+    fn check_room(&self, new: &Entry, stored: Option<&Entry>, has_room: bool) -> store::Result<()> {
         let has_no_room_for_journals =
-            rejects_new_keys || self.pinned_bytes.load(Relaxed) > self.max_bytes / 2;
+            !has_room || self.pinned_bytes.load(Relaxed) > self.max_bytes / 2;
         match (new, stored) {
             (_, Some(Entry::Journal(stored))) if stored.state.is_open() => Ok(()),
-            (Entry::Claim(_), None) if rejects_new_keys => Err(StoreError::full(
-                "the memory store is full: raise `max_bytes`, shorten the retention, or choose \
-                 `WhenFull::Evict`",
+            (Entry::Claim(_), None) if !has_room => Err(StoreError::full(
+                "the memory store is full: raise `max_bytes` with `MemoryStore::try_max_bytes`, or \
+                 use a store on a server",
             )),
             (Entry::Journal(new), _) if has_no_room_for_journals && new.state.is_open() => {
                 Err(StoreError::full(
@@ -482,13 +521,13 @@ impl Store for MemoryStore {
         lifetime: Duration,
     ) -> store::Result<Put> {
         let now = clock::now();
-        self.make_room(now);
+        let has_room = self.make_room(now);
         let mut shard = self.shard(key);
         let stored = match self.read(&shard, key, now) {
             Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Rejected { stored }),
             stored => stored,
         };
-        self.check_room(&entry, stored.as_ref())?;
+        self.check_room(&entry, stored.as_ref(), has_room)?;
         if let Entry::Journal(journal) = &mut entry {
             journal.stamp(self.time());
         }
@@ -539,6 +578,7 @@ impl Journals for MemoryStore {
         lifetime: Duration,
     ) -> store::Result<Swap> {
         let now = clock::now();
+        let has_room = self.make_room(now);
         let mut shard = self.shard(key);
         let stored = self.read(&shard, key, now);
         if stored.as_ref().map(Entry::version) != Some(expected) {
@@ -549,7 +589,7 @@ impl Journals for MemoryStore {
             self.delete(&mut shard, key);
             return Ok(Swap::Written { at });
         };
-        self.check_room(&new, stored.as_ref())?;
+        self.check_room(&new, stored.as_ref(), has_room)?;
         if let Entry::Journal(journal) = &mut new {
             journal.stamp(at);
         }
@@ -677,8 +717,12 @@ struct StoredRecord {
 }
 
 impl StoredRecord {
+    fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.written)
+    }
+
     fn is_expired(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.written) >= self.lifetime
+        self.age(now) >= self.lifetime
     }
 }
 

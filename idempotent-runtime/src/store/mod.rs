@@ -186,7 +186,7 @@ pub use self::encryption::{Encryption, EncryptionKey};
 #[cfg(not(feature = "encryption"))]
 pub(crate) use self::no_encryption::Encryption;
 #[cfg(feature = "redis")]
-pub use self::redis::{RedisCache, RedisLock, RedisStore};
+pub use self::redis::{RedisCache, RedisLock, RedisOptions, RedisStore};
 #[cfg(feature = "postgres")]
 pub use self::sql::PostgresStore;
 #[cfg(feature = "sqlite")]
@@ -383,13 +383,12 @@ pub trait Store: Any + Send + Sync {
         self.inner().map_or(Duration::ZERO, Store::timeout)
     }
 
-    /// Logs a warning if the store is set up so that it may not protect all requests. The runtime
-    /// calls this once, when it is built. This method is [unstable].
+    /// Returns an error message if the store is set up so that it cannot protect requests, and logs
+    /// a warning if that is only possible. The runtime calls this once, when it is built. This
+    /// method is [unstable].
     #[doc(hidden)]
-    fn warn_at_start(&self) {
-        if let Some(inner) = self.inner() {
-            inner.warn_at_start();
-        }
+    fn check_setup(&self) -> Option<String> {
+        self.inner()?.check_setup()
     }
 }
 
@@ -455,8 +454,8 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).timeout()
     }
 
-    fn warn_at_start(&self) {
-        (**self).warn_at_start();
+    fn check_setup(&self) -> Option<String> {
+        (**self).check_setup()
     }
 }
 

@@ -24,13 +24,17 @@ pub(crate) enum Warning {
     ErrorWithoutStatus,
     ServerErrorCommitted,
     RedirectRolledBack,
-    SubjectIgnored,
+    RedirectNotStored,
     ArgumentKeyMissing,
     /// The reason is a clause, such as "the idempotency key is blank".
     ArgumentKeyRejected {
         reason: String,
     },
     OtherKeyHeader {
+        sent: HeaderName,
+        expected: HeaderName,
+    },
+    KeyHeaderRejected {
         sent: HeaderName,
         expected: HeaderName,
     },
@@ -41,10 +45,9 @@ impl fmt::Display for Warning {
         match self {
             Self::ErrorWithoutStatus => f.write_str(
                 "a handler has returned an `Err` that Axum sends as a 200. The client sees a \
-                 success, but the response is not stored, and a transaction is rolled back: give \
-                 the error a status, as in `(StatusCode::BAD_REQUEST, error)`, or a `Verdict`. If \
-                 your own error type sets 200 on purpose and its writes must commit, add \
-                 `Verdict::Store` to its response",
+                 success, but the response is not stored: give the error a status, as in \
+                 `(StatusCode::BAD_REQUEST, error)`, or a `Verdict`. If your own error type sets \
+                 200 on purpose and must be replayed, add `Verdict::Store` to its response",
             ),
             Self::ServerErrorCommitted => f.write_str(
                 "a transaction is committed although its handler has returned a 5xx, because the \
@@ -52,15 +55,16 @@ impl fmt::Display for Warning {
                  `Verdict::Release` for errors, also from a function `verdict`",
             ),
             Self::RedirectRolledBack => f.write_str(
-                "a transaction is rolled back, because its handler has returned a redirect without \
-                 a verdict. The client may take that for a success: to commit, return \
+                "a transaction is rolled back, because a function `verdict` has released a \
+                 redirect. The client may take that redirect for a success: to commit, return \
                  `(Verdict::Store, redirect)`. If the rollback is intended, return \
                  `(Verdict::Release, redirect)`",
             ),
-            Self::SubjectIgnored => f.write_str(
-                "a request has a `Subject`, but the `Caller` of the runtime ignores it. Users with \
-                 the same token or address, and all users of `Caller::shared()`, can get each \
-                 other's responses: build the runtime with `Caller::subject()`",
+            Self::RedirectNotStored => f.write_str(
+                "a handler has returned a redirect without a verdict, so the response is not \
+                 stored, and a retry runs the handler again: if the handler has taken effect, \
+                 return `(Verdict::Store, redirect)`, and otherwise `(Verdict::Release, redirect)`. \
+                 A function `verdict` can decide this too",
             ),
             Self::ArgumentKeyMissing => f.write_str(
                 "the option `key` has found no key in a request, so the handler runs for each \
@@ -76,8 +80,18 @@ impl fmt::Display for Warning {
             Self::OtherKeyHeader { sent, expected } => write!(
                 f,
                 "a request has the header `{sent}`, but the service reads `{expected}`, so the \
-                 request has no idempotency key: let the client send `{expected}`, or change \
-                 `Settings::header`"
+                 request has no idempotency key: let the client send `{expected}`, or rename the \
+                 header in a middleware"
+            ),
+            Self::KeyHeaderRejected { sent, expected } => write!(
+                f,
+                "a request gets a 400, because it has its key in `{sent}`, but the service reads \
+                 `{expected}`: let the client send `{expected}`, or rename the header with \
+                 `.layer(map_request(async |mut request: Request| {{ \
+                 let headers = request.headers_mut(); \
+                 if let Some(key) = headers.remove(\"{sent}\") {{ \
+                 headers.entry(\"{expected}\").or_insert(key); }} request }}))`. If its value is \
+                 no idempotency key, only remove the header"
             ),
         }
     }

@@ -23,7 +23,7 @@ const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after
 /// not seen. This function sends:
 ///
 /// 1. the request eight times at once. The handler must run once. The other requests must get its
-///    response, or a 409 if the handler is slow;
+///    response, or the error `in-flight` if the handler is slow;
 /// 2. the request again, which must get a replay with the same status and body;
 /// 3. the same key with a different payload, which must get a 4xx other than 401 and 403. This is
 ///    skipped for a handler with the option `key`, because such a handler does not compare bodies.
@@ -141,9 +141,9 @@ fn explain_missing_replay(concurrent: &[BufferedResponse], retry: &BufferedRespo
     format!("{reason}. The retry got {retry}")
 }
 
-/// After a 500 the duplicates may get a 409, which says less about the cause.
+/// After a 500 the duplicates may get `in-flight`, which says less about the cause.
 fn explain_failure(concurrent: &[BufferedResponse], retry: &BufferedResponse) -> String {
-    let mut replies = concurrent.iter();
+    let mut replies = concurrent.iter().filter(|reply| !reply.is_in_flight());
     match replies.find(|reply| reply.head.status.is_server_error()) {
         Some(reply) => format!(
             "the service fails, so there is nothing to replay. The request got {reply}. Read the \

@@ -52,10 +52,15 @@ impl BufferedResponse {
     }
 
     pub(super) fn is_in_flight(&self) -> bool {
-        self.head.status == StatusCode::CONFLICT && self.has_header(&header::RETRY_AFTER)
+        match self.head.status {
+            StatusCode::CONFLICT => self.has_header(&header::RETRY_AFTER),
+            // This is its status for a handler with the option `key`.
+            StatusCode::SERVICE_UNAVAILABLE => self.is_problem("in-flight"),
+            _ => false,
+        }
     }
 
-    /// Only selects the explanation of a failed check. A protocol may use snake case for the name.
+    /// A protocol may use snake case for the name.
     pub(super) fn is_problem(&self, name: &str) -> bool {
         let body = String::from_utf8_lossy(&self.body);
         self.is_error() && body.replace('_', "-").contains(name)

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{Extension, Router, http::request::Parts, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyLayer, IdempotencyRuntime, RedisStore, Settings, Verdict,
+    Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Verdict,
     admin::{Admin, Operator},
     idempotent,
     store::{LockedStore, RedisCache, Store},
@@ -12,7 +12,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{keyed, send},
-    redis::RedisServer,
+    redis::{RedisServer, assuming_durable},
     service::Service,
     stored_form::StoredForm,
     wait::eventually,
@@ -327,7 +327,10 @@ async fn a_store_without_journals_offers_no_decision() {
     }
 
     let server = RedisServer::start();
-    let redis = RedisStore::connect(&server.url(), "tests").await.unwrap();
+    let redis = assuming_durable()
+        .connect(&server.url(), "tests")
+        .await
+        .unwrap();
     let store: Arc<dyn Store> = Arc::new(LockedStore::new(RedisCache::new(redis)));
     let moment = Duration::from_millis(1);
     let settings = Settings::default()

@@ -8,7 +8,7 @@ use axum::{
     routing::{MethodRouter, post},
 };
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime,
+    BoxError, Caller, IdempotencyRuntime, MemoryStore,
     handler::{Idempotent, WorkflowFuture},
     idempotent,
     workflow::{Steps, Workflow},
@@ -31,7 +31,7 @@ impl Workflow for Double {
 
 /// Checks that the route runs `Double(21)`, and replays its response.
 async fn doubles(route: MethodRouter) {
-    let builder = IdempotencyRuntime::builder(Caller::shared());
+    let builder = IdempotencyRuntime::builder(Caller::shared()).store(MemoryStore::new());
     let runtime = builder.workflow::<Double>(()).build().unwrap();
     let app = Router::new().route("/", route).layer(Extension(runtime));
     for is_replay in [false, true] {

@@ -3,18 +3,21 @@
 use std::sync::Arc;
 
 use idempotent_runtime::{
-    MemoryStore, PostgresStore, RedisStore, SqliteStore,
+    MemoryStore, PostgresStore, SqliteStore,
     store::{Entry, Put, StorageKey, Store, unstable::Swap},
 };
 use idempotent_tests::{
-    postgres::PostgresDatabase, redis::RedisServer, sqlite::SqliteFile, store::HOUR,
+    postgres::PostgresDatabase,
+    redis::{RedisServer, assuming_durable},
+    sqlite::SqliteFile,
+    store::HOUR,
 };
 use sqlx::{PgPool, SqlitePool};
 
 pub(crate) type AnyStore = Arc<dyn Store>;
 
 pub(crate) async fn redis(url: &str) -> AnyStore {
-    Arc::new(RedisStore::connect(url, "cache").await.unwrap())
+    Arc::new(assuming_durable().connect(url, "cache").await.unwrap())
 }
 
 pub(crate) async fn postgres(pool: PgPool) -> PostgresStore {

@@ -12,7 +12,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::{keyed, send, until},
     log::Log,
-    service::{Run, Service},
+    service::{Run, Service, failing_open},
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::{
@@ -76,7 +76,7 @@ async fn the_release_after_a_panic_is_repeated_too() {
         panic!("the test wants it")
     }
     let store = FaultyStore::new(LeasedStore::new()).yielding();
-    let runtime = IdempotencyRuntime::builder(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(failing_open());
     let runtime = runtime.store(store.clone()).build().unwrap();
     let app = Router::new()
         .route("/", post(panics))
@@ -108,7 +108,7 @@ async fn the_memory_of_waiting_responses_is_limited() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let build = |store| {
-        let settings = Settings::default().max_response_bytes(2 * MIB);
+        let settings = failing_open().max_response_bytes(2 * MIB);
         let builder = IdempotencyRuntime::builder(Caller::shared());
         builder.settings(settings).store(store).build().unwrap()
     };
@@ -162,7 +162,7 @@ async fn the_memory_of_waiting_responses_is_limited() {
 async fn requests_are_rejected_when_their_response_would_not_fit() {
     let (log, _guard) = Log::begin();
     let link = FaultyStore::new(LeasedStore::new()).yielding();
-    let settings = Settings::default().max_response_bytes(32 * MIB);
+    let settings = failing_open().max_response_bytes(32 * MIB);
     let builder = IdempotencyRuntime::builder(Caller::shared());
     let runtime = builder
         .settings(settings)

@@ -2,11 +2,11 @@
 
 use std::{any::Any, collections::BTreeMap, sync::Arc};
 
-use idempotent_runtime::{
-    RedisStore,
-    store::{LockedStore, RedisCache, SqlStore, Store},
+use idempotent_runtime::store::{LockedStore, RedisCache, SqlStore, Store};
+use idempotent_tests::{
+    database::Backend,
+    redis::{RedisServer, assuming_durable},
 };
-use idempotent_tests::{database::Backend, redis::RedisServer};
 use redis::Commands as _;
 use serde::Deserialize;
 use sqlx::{Pool, pool::PoolOptions};
@@ -146,7 +146,12 @@ impl Redis {
 
 impl RawStore for Redis {
     async fn open(&self) -> Arc<dyn Store> {
-        Arc::new(RedisStore::connect(&self.0.url(), "tests").await.unwrap())
+        Arc::new(
+            assuming_durable()
+                .connect(&self.0.url(), "tests")
+                .await
+                .unwrap(),
+        )
     }
 
     async fn load(&self) {

@@ -158,7 +158,8 @@ fn debug_output_shows_neither_a_key_nor_a_subject() {
     assert_eq!(format!("{:?}", Subject::new("alice")), "Subject(..)");
 }
 
-pub(crate) const PLACEHOLDERS: [&str; 5] = [
+pub(crate) const PLACEHOLDERS: [&str; 6] = [
+    "undefined:undefined",
     "undefined",
     "null",
     "None",

@@ -387,3 +387,54 @@ async fn an_id_that_stands_for_a_missing_value_is_rejected() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_key_needs_one_part_that_is_not_missing() {
+    #[idempotent(key = format!("{}:{}", event["account"], event["id"]), subject = "sender")]
+    async fn joined(Json(event): Json<Value>) {}
+    #[idempotent(key = serde_json::json!([event["account"], event["id"]]), subject = "sender")]
+    async fn array(Json(event): Json<Value>) {}
+    #[idempotent(key = serde_json::json!({ "a": event["account"], "b": event["id"] }), subject = "sender")]
+    async fn object(Json(event): Json<Value>) {}
+
+    for route in [on_post(joined), on_post(array), on_post(object)] {
+        let app = InMemory::shared().on(Router::new().route("/", route));
+        for (event, status) in [
+            (r#"{"renamed":"acct_1"}"#, 400),
+            (r#"{"account":"","id":" "}"#, 400),
+            (
+                r#"{"account":"undefined","id":"00000000-0000-0000-0000-000000000000"}"#,
+                400,
+            ),
+            (r#"{"id":"evt_1"}"#, 200),
+            (r#"{"account":"nullable"}"#, 200),
+            (r#"{"id":0}"#, 200),
+        ] {
+            assert_eq!(
+                json(&app, "/", event).await.outcome(),
+                Fresh(status),
+                "{event}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_subject_needs_one_part_that_is_not_missing() {
+    #[idempotent(key = event["id"], subject = format!("{}:{}", event["tenant"], event["user"]))]
+    async fn handle(Json(event): Json<Value>) {}
+
+    let app = InMemory::shared().on(Router::new().route("/", on_post(handle)));
+    for (event, status) in [
+        (r#"{"id":1}"#, 500),
+        (r#"{"id":1,"tenant":"","user":""}"#, 500),
+        (r#"{"id":1,"user":7}"#, 200),
+        (r#"{"id":1,"user":"\u674e"}"#, 200),
+    ] {
+        assert_eq!(
+            json(&app, "/", event).await.outcome(),
+            Fresh(status),
+            "{event}"
+        );
+    }
+}

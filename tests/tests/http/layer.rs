@@ -13,7 +13,7 @@ use axum::{
     extract::Request,
     http::StatusCode,
     middleware::map_response,
-    response::Response,
+    response::{IntoResponse, Response},
     routing::{any, post as on_post},
 };
 use idempotent_runtime::{
@@ -24,6 +24,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::{InMemory, Outcome::Fresh, Runs, keyed, post, send},
     log::Log,
+    service::failing_open,
 };
 use tokio::time::{advance, sleep};
 use tower::{Layer as _, Service, ServiceBuilder, ServiceExt};
@@ -152,7 +153,9 @@ fn slow_app(layer: IdempotencyLayer) -> (Router, FaultyStore<LeasedStore>) {
         context.lease_lost().to_string()
     };
     let store = FaultyStore::new(LeasedStore::new());
-    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .settings(failing_open())
+        .store(store.clone());
     let app = Router::new().route("/", on_post(handler)).layer(layer);
     (app.layer(Extension(runtime.build().unwrap())), store)
 }
@@ -215,9 +218,9 @@ impl Clone for Limited {
 }
 
 impl Service<Request> for Limited {
-    type Response = ();
+    type Response = Response;
     type Error = Infallible;
-    type Future = Ready<Result<(), Infallible>>;
+    type Future = Ready<Result<Response, Infallible>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.is_ready = true;
@@ -226,7 +229,7 @@ impl Service<Request> for Limited {
 
     fn call(&mut self, _: Request) -> Self::Future {
         assert!(self.is_ready, "the service is not ready");
-        ready(Ok(()))
+        ready(Ok(Response::default()))
     }
 }
 
@@ -345,6 +348,7 @@ async fn a_compressed_response_is_replayed_only_to_clients_that_accept_it() {
     let layers = ServiceBuilder::new()
         .layer(RequestBodyLimitLayer::new(100))
         .layer(layer())
+        .map_response(IntoResponse::into_response)
         .layer(CompressionLayer::new());
     let handler = async |context: IdempotencyContext| context.key().unwrap().as_str().repeat(99);
     let app = Router::new().route("/", on_post(handler)).layer(layers);
@@ -376,7 +380,7 @@ async fn a_grpc_request_with_a_key_is_rejected_before_its_body_is_read() {
     let (log, _guard) = Log::begin();
     let service = ServiceBuilder::new()
         .layer(layer())
-        .service_fn(async |_: Request| Ok::<_, Infallible>(Response::new(String::new())));
+        .service_fn(async |_: Request| Ok::<_, Infallible>(Response::new(Body::empty())));
     let endless =
         || Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>());
     for content_type in ["application/grpc", "application/grpc-web+proto"] {
@@ -388,10 +392,13 @@ async fn a_grpc_request_with_a_key_is_rejected_before_its_body_is_read() {
         let rejected =
             tokio::time::timeout(Duration::from_secs(10), service.clone().oneshot(request));
         let rejected = rejected.await.unwrap().unwrap();
-        assert_eq!(rejected.status(), 415);
+        assert_eq!(rejected.status(), 200);
+        assert_eq!(rejected.headers()["content-type"], content_type);
         assert_eq!(rejected.headers()["grpc-status"], "12");
         let without_key = service.clone().oneshot(call().body(endless()).unwrap());
-        assert_eq!(without_key.await.unwrap().status(), 200);
+        let without_key = without_key.await.unwrap();
+        assert_eq!(without_key.status(), 200);
+        assert!(!without_key.headers().contains_key("grpc-status"));
     }
     assert_eq!(log.with("take gRPC routes out of").len(), 2);
 }

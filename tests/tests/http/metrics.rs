@@ -10,13 +10,13 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, MemoryStore, Settings, Verdict, idempotent,
+    Caller, IdempotencyRuntime, MemoryStore, Verdict, idempotent,
     testing::{Fault, FaultyStore, Operation},
 };
 use idempotent_tests::{
     http::{Runs, chunked, keyed, send, until},
     log::Log,
-    service::{Run, Service},
+    service::{Run, Service, failing_open},
     shutdown::{assert_rejected, shut_down},
 };
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
@@ -92,7 +92,7 @@ fn run(test: impl AsyncFnOnce(&mut Totals, FaultyStore<MemoryStore>, Router)) {
         runtime.block_on(async {
             let store = FaultyStore::new(MemoryStore::new());
             let idempotency = IdempotencyRuntime::builder(Caller::shared())
-                .settings(Settings::default().max_response_bytes(100))
+                .settings(failing_open().max_response_bytes(100))
                 .store(store.clone())
                 .build()
                 .unwrap();

@@ -16,6 +16,7 @@ use idempotent_tests::{
     by_key::ByKey as _,
     http::{Reply, keyed, post, send, until},
     log::Log,
+    service::failing_open,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -78,8 +79,12 @@ struct Api {
 }
 
 fn api(protocol: Protocol) -> Api {
+    api_with(protocol, Settings::default())
+}
+
+fn api_with(protocol: Protocol, settings: Settings) -> Api {
     let store = FaultyStore::new(LeasedStore::new());
-    let settings = Settings::default()
+    let settings = settings
         .wait(Duration::ZERO)
         .workflows(|workflows| workflows.worker_concurrency(0));
     let builder = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
@@ -365,13 +370,13 @@ fn a_setting_that_contradicts_the_protocol_is_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn events_and_protocols_that_require_a_key_fail_closed_by_default() {
-    for (protocol, path, status) in [
-        (Protocol::default(), "/sales/1", 200),
-        (Protocol::default(), "/event", 503),
-        (Protocol::acp(), "/sales/1", 503),
-        (Protocol::acp(), "/open", 200),
+    for (protocol, settings, path, status) in [
+        (Protocol::default(), failing_open(), "/sales/1", 200),
+        (Protocol::default(), failing_open(), "/event", 503),
+        (Protocol::acp(), Settings::default(), "/sales/1", 503),
+        (Protocol::acp(), Settings::default(), "/open", 200),
     ] {
-        let api = api(protocol);
+        let api = api_with(protocol, settings);
         api.store.down(Fault::Fail);
         let request = post(path)
             .header("idempotency-key", "k")

@@ -113,6 +113,8 @@ async fn the_guests_of_all_routes_have_the_share_of_one_caller() {
         (Caller::shared(), ["/checkout", "/layer"], 8, 503),
     ] {
         let in_memory = InMemory::with(caller, Settings::default().max_in_flight(8));
+        // The runtime rejects a `Subject` that its `Caller` would ignore.
+        let has_users = slots < 8;
         let layer = IdempotencyLayer::default().shared_scope();
         let routes = Router::new()
             .route("/checkout", post(slow_checkout))
@@ -122,7 +124,9 @@ async fn the_guests_of_all_routes_have_the_share_of_one_caller() {
         let app = in_memory.on(routes);
         let from = |user, path, key: &str| {
             let mut request = keyed(path, key, "");
-            request.extensions_mut().insert(Subject::new(user));
+            if has_users {
+                request.extensions_mut().insert(Subject::new(user));
+            }
             send(&app, request)
         };
         for (number, path) in (0..10).zip(paths.iter().cycle()) {

@@ -1,4 +1,4 @@
-//! Mistakes that only a request shows. Each is logged once for its handler.
+//! Mistakes that only a request shows. The log names the cure of each.
 
 use std::net::SocketAddr;
 
@@ -7,12 +7,17 @@ use axum::{
     body::Body,
     extract::{ConnectInfo, Request},
     http::{HeaderMap, HeaderName},
+    middleware::map_request,
+    response::{IntoResponse as _, Redirect, Response},
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Subject, idempotent,
+    Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Subject, Verdict, idempotent,
 };
-use idempotent_tests::{http::send, log::Log};
+use idempotent_tests::{
+    http::{InMemory, send},
+    log::Log,
+};
 
 const KEY: (&str, &str) = ("idempotency-key", "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d");
 const TOKEN: (&str, &str) = ("authorization", "Bearer secret-token");
@@ -68,6 +73,12 @@ fn app_with(caller: Caller) -> Router {
     app(IdempotencyRuntime::in_memory(caller))
 }
 
+fn app_reading(key_header: &'static str) -> Router {
+    let settings = Settings::default().header(HeaderName::from_static(key_header));
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
+    app(runtime.build().unwrap())
+}
+
 fn request(path: &str, headers: &[(&str, &str)]) -> Request {
     let mut request = Request::post(path).extension(ConnectInfo(SocketAddr::from(([1; 4], 1))));
     for &(name, value) in headers {
@@ -91,7 +102,7 @@ fn with_user(app: Router) -> Router {
 }
 
 #[tokio::test]
-async fn a_subject_that_the_caller_ignores_is_logged() {
+async fn a_subject_that_the_caller_ignores_gets_a_500() {
     for (caller, headers) in [
         (Caller::authorization(), &[KEY, TOKEN][..]),
         (Caller::authorization().or(Caller::subject()), &[KEY, TOKEN]),
@@ -99,9 +110,18 @@ async fn a_subject_that_the_caller_ignores_is_logged() {
         (Caller::peer(), &[KEY]),
     ] {
         let app = with_user(app_with(caller));
-        let warnings = warnings(&app, &["/plain", "/layer"], headers).await;
-        assert_eq!(warnings.len(), 2, "{warnings:?}");
-        assert!(warnings[0].contains("`Caller::subject()`"), "{warnings:?}");
+        for path in ["/plain", "/layer"] {
+            let (log, _guard) = Log::begin();
+            let reply = send(&app, request(path, headers)).await;
+            reply.assert_fresh(500);
+            assert_eq!(reply.problem(), "urn:idempotency:caller-unidentified");
+            let [error] = log.with("ERROR").try_into().unwrap();
+            for cure in ["stop inserting", "`Caller::subject()`", "`guide::upgrades`"] {
+                assert!(error.contains(cure), "{error}");
+            }
+            assert_eq!(log.with("secret"), [""; 0]);
+            send(&app, request(path, &[TOKEN])).await.assert_fresh(200);
+        }
     }
 }
 
@@ -167,16 +187,56 @@ async fn a_rejected_header_is_left_to_its_client() {
 }
 
 #[tokio::test]
-async fn a_key_in_another_header_is_logged() {
+async fn a_key_in_a_well_known_header_that_the_service_does_not_read_gets_a_400() {
     for (read, sent) in [
         ("idempotency-key", "x-idempotency-key"),
-        ("idempotency-key", "idempotency_key"),
-        ("idempotency-key", "idempotence-token"),
         ("x-request-key", "idempotency-key"),
     ] {
-        let settings = Settings::default().header(HeaderName::from_static(read));
-        let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
-        let app = app(runtime.build().unwrap());
+        let app = app_reading(read);
+        let both = warnings(&app, &["/plain"], &[(sent, "secret"), (read, "secret")]).await;
+        assert_eq!(both, [""; 0]);
+        let event = warnings(&app, &["/webhook"], &[(sent, "1"), ("x-delivery", "1")]).await;
+        assert_eq!(event, [""; 0]);
+
+        let (log, _guard) = Log::begin();
+        for path in ["/plain", "/plain", "/layer"] {
+            let headers = [("idempotence-token", "secret"), (sent, "secret")];
+            let reply = send(&app, request(path, &headers)).await;
+            reply.assert_fresh(400);
+            assert_eq!(reply.problem(), "urn:idempotency:key-missing");
+            let cure = format!("send the key in the `{read}` header");
+            assert!(reply.text().contains(&cure), "{}", reply.text());
+        }
+        let [warning, _of_layer] = log.with("WARN").try_into().unwrap();
+        assert!(warning.contains("map_request"), "{warning}");
+        assert_eq!(log.with("Settings::header"), [""; 0]);
+        assert_eq!(log.with("secret"), [""; 0]);
+    }
+}
+
+async fn rename_key_header(mut request: Request) -> Request {
+    let headers = request.headers_mut();
+    if let Some(key) = headers.remove("x-idempotency-key") {
+        headers.entry("idempotency-key").or_insert(key);
+    }
+    request
+}
+
+#[tokio::test]
+async fn the_setting_or_a_middleware_lets_clients_use_another_header() {
+    let renaming = app_with(Caller::shared()).layer(map_request(rename_key_header));
+    for app in [renaming, app_reading("x-idempotency-key")] {
+        let order = || send(&app, request("/plain", &[("x-idempotency-key", "k")]));
+        order().await.assert_fresh(200);
+        order().await.assert_replayed(200);
+    }
+}
+
+#[tokio::test]
+async fn a_key_in_a_header_with_a_similar_name_is_logged() {
+    let read = "idempotency-key";
+    for sent in ["idempotency_key", "idempotence-token"] {
+        let app = app_reading(read);
         let both = warnings(&app, &["/plain"], &[(sent, "secret"), (read, "secret")]).await;
         assert_eq!(both, [""; 0]);
 
@@ -214,9 +274,44 @@ async fn a_request_that_needs_no_key_is_not_logged() {
 
 #[tokio::test]
 async fn each_handler_warns_once_of_each_mistake() {
-    let app = with_user(app_with(Caller::shared()));
+    let app = app_with(Caller::shared());
     let paths = ["/plain", "/plain-again", "/orders", "/refunds"];
-    for header in [KEY, ("x-idempotency-key", "k")] {
-        assert_eq!(warnings(&app, &paths, &[header]).await.len(), 3);
+    let similar_header = ("idempotence-token", "k");
+    assert_eq!(warnings(&app, &paths, &[similar_header]).await.len(), 3);
+
+    let (log, _guard) = Log::begin();
+    for path in paths {
+        let another_mistake = request(path, &[("x-idempotency-key", "k")]);
+        send(&app, another_mistake).await.assert_fresh(400);
+    }
+    assert_eq!(log.with("WARN").len(), 3);
+}
+
+#[tokio::test]
+async fn a_redirect_without_a_verdict_is_sent_unchanged_and_logged_once() {
+    #[idempotent]
+    async fn submit(Extension(verdict): Extension<Option<Verdict>>) -> Response {
+        (verdict, Redirect::to("/thanks")).into_response()
+    }
+    #[idempotent]
+    async fn log_in_first() -> Result<(), Response> {
+        Err(Redirect::to("/login").into_response())
+    }
+    let with = |verdict: Option<Verdict>| post(submit).layer(Extension(verdict));
+    let layered = |layer| post(async || Redirect::to("/thanks")).layer(layer);
+    let layer = IdempotencyLayer::default();
+    for (route, warnings) in [
+        (with(None), 1),
+        (layered(layer.clone()), 1),
+        (with(Some(Verdict::Release)), 0),
+        (layered(layer.verdict(|_| Verdict::Release)), 0),
+        (post(log_in_first), 0),
+    ] {
+        let app = InMemory::shared().on(Router::new().route("/", route));
+        let (log, _guard) = Log::begin();
+        for _ in 0..2 {
+            send(&app, request("/", &[KEY])).await.assert_fresh(303);
+        }
+        assert_eq!(log.with("a redirect without a verdict").len(), warnings);
     }
 }

@@ -53,7 +53,7 @@ async fn rejects_malformed_key(app: &Router, method: &str, route: &str) -> bool 
 /// Returns your real router with a runtime for tests, and its OpenAPI document.
 fn service(routes: OpenApiRouter) -> (Router, Value) {
     let (app, document) = routes.split_for_parts();
-    let runtime = IdempotencyRuntime::in_memory(Caller::authorization());
+    let runtime = IdempotencyRuntime::in_memory(Caller::subject());
     let document = serde_json::to_value(document).unwrap();
     (app.layer(Extension(runtime)), document)
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::{Extension, Json, Router, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime,
+    BoxError, Caller, IdempotencyRuntime, MemoryStore,
     workflow::{Steps, Workflow},
 };
 use idempotent_tests::http::{InMemory, keyed, send};
@@ -98,7 +98,9 @@ fn the_users_202_wins() {
 
 #[tokio::test]
 async fn the_202_describes_a_real_wait() {
-    let runtime = IdempotencyRuntime::builder(Caller::shared()).workflow::<Order>(());
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
+        .workflow::<Order>(());
     let app = Router::new()
         .route("/", post(super::workflow_own))
         .layer(Extension(runtime.build().unwrap()));

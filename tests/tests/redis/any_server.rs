@@ -3,11 +3,10 @@
 use std::env;
 
 use idempotent_runtime::{
-    RedisStore,
     store::{LockedStore, RedisCache, Store as _, Token},
     testing,
 };
-use idempotent_tests::redis::RedisServer;
+use idempotent_tests::redis::{RedisServer, assuming_durable};
 
 use super::{journals::the_worker_finishes_payments, lock::locks_and_caches_work};
 
@@ -23,7 +22,8 @@ async fn the_stores_keep_their_contract() {
         server.url()
     };
     let unique = u128::from_le_bytes(*Token::unique().as_bytes());
-    let store = RedisStore::connect(&url, &format!("tests-{unique:x}"))
+    let store = assuming_durable()
+        .connect(&url, &format!("tests-{unique:x}"))
         .await
         .unwrap();
     store.probe().await.expect("the server can be reached");

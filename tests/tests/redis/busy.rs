@@ -21,7 +21,7 @@ use idempotent_tests::{
         Runs, keyed, send,
     },
     redis::{RedisSentinel, RedisServer},
-    service::{Replica, Service},
+    service::{Replica, Service, failing_open},
     wait::eventually,
 };
 use redis::aio::ConnectionManager;
@@ -147,7 +147,7 @@ async fn a_flood_of_large_replays_repeats_no_request() {
     }
 
     let server = RedisServer::start();
-    let runtime = IdempotencyRuntime::builder(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(failing_open());
     let runtime = runtime.store(store(&server).await).build().unwrap();
     let runs = Runs::default();
     let app = Router::new()

@@ -11,7 +11,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     proxy::Proxy,
-    redis::RedisServer,
+    redis::{RedisServer, assuming_durable},
     store::{Answer, Commands as _, HOUR},
 };
 
@@ -23,7 +23,7 @@ pub(crate) async fn store(server: &RedisServer) -> RedisStore {
 }
 
 pub(crate) async fn store_at(url: &str) -> RedisStore {
-    let store = RedisStore::connect(url, NAMESPACE).await;
+    let store = assuming_durable().connect(url, NAMESPACE).await;
     store.expect("a server that works, or no server")
 }
 

@@ -9,7 +9,7 @@ use idempotent_runtime::{
     testing,
 };
 use idempotent_tests::{
-    redis::{RedisCluster, RedisServer},
+    redis::{RedisCluster, RedisServer, assuming_durable},
     service::Service,
     store::{claim, key},
     wait::eventually,
@@ -28,7 +28,9 @@ const SURVIVES_A_NODE: [&str; 2] = [
 ];
 
 pub(crate) async fn store(cluster: &RedisCluster) -> RedisStore {
-    let store = RedisStore::connect_cluster(cluster.urls(), NAMESPACE).await;
+    let store = assuming_durable()
+        .connect_cluster(cluster.urls(), NAMESPACE)
+        .await;
     store.unwrap()
 }
 
@@ -72,7 +74,7 @@ async fn a_cluster_may_be_down_at_the_start_but_wrong_credentials_are_an_error()
         let urls = urls
             .iter()
             .map(|url| url.replace("://", &format!("://{credentials}@")));
-        RedisStore::connect_cluster(urls.collect::<Vec<_>>(), NAMESPACE)
+        assuming_durable().connect_cluster(urls.collect::<Vec<_>>(), NAMESPACE)
     };
     with("app:secret").await.unwrap();
     let error = with("app:wrong").await.unwrap_err();
@@ -111,7 +113,10 @@ async fn an_address_that_never_answers_does_not_hide_the_cluster() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut urls = cluster.urls();
     urls.push(format!("redis://{}", silent.local_addr().unwrap()));
-    let store = RedisStore::connect_cluster(urls, NAMESPACE).await.unwrap();
+    let store = assuming_durable()
+        .connect_cluster(urls, NAMESPACE)
+        .await
+        .unwrap();
     let client = Client {
         store: &store,
         key: key(1),

@@ -11,10 +11,11 @@ use std::{
 };
 
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
-use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
 use idempotent_tests::{
     http::{keyed, send},
     redis::RedisServer,
+    service::failing_open,
 };
 use parking_lot::Mutex;
 use tokio::{task::JoinSet, time};
@@ -37,7 +38,7 @@ async fn create(State(effects): State<Effects>, body: String) -> (StatusCode, St
 
 async fn replica(server: &RedisServer, effects: &Effects) -> (Router, IdempotencyRuntime) {
     let runtime = IdempotencyRuntime::builder(Caller::shared())
-        .settings(Settings::default().wait(Duration::from_secs(1)))
+        .settings(failing_open().wait(Duration::from_secs(1)))
         .store(store(server).await)
         .build()
         .unwrap();

@@ -15,6 +15,7 @@ use idempotent_tests::{
     http::{Runs, keyed, send},
     log::Log,
     redis::RedisServer,
+    service::failing_open,
     store::{HOUR, claim, key, record},
 };
 
@@ -86,7 +87,7 @@ async fn a_server_that_fills_up_during_a_request_keeps_its_record_or_at_least_it
         let (log, _guard) = Log::begin();
         let (server, runs) = (Arc::new(RedisServer::start()), Runs::default());
         let send_to_new_replica = async || {
-            let runtime = IdempotencyRuntime::builder(Caller::shared());
+            let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(failing_open());
             let runtime = runtime.store(store(&server).await).build().unwrap();
             let app = Router::new()
                 .route("/", post(fill_server))
@@ -113,7 +114,7 @@ async fn a_server_that_fills_up_during_a_request_keeps_its_record_or_at_least_it
 async fn once_names_a_full_store_as_a_cause_of_its_missing_result() {
     let (log, _guard) = Log::begin();
     let server = Arc::new(RedisServer::start());
-    let runtime = IdempotencyRuntime::builder(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(failing_open());
     let runtime = runtime.store(store(&server).await).build().unwrap();
     let report = || {
         let server = Arc::clone(&server);

@@ -4,10 +4,11 @@ use std::{slice, time::Duration};
 
 use axum::{Extension, Router, routing::post};
 use futures_util::future::join_all;
-use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, Settings, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, idempotent};
 use idempotent_tests::{
     http::{hang_up, keyed, send},
     redis::{RedisCluster, RedisServer},
+    service::failing_open,
 };
 use tokio::{join, time::sleep};
 
@@ -33,7 +34,7 @@ fn copies_sent(servers: &[RedisServer]) -> usize {
 /// The servers are frozen while the retries arrive, which stands for a slow link.
 async fn a_disconnect_costs_one_more_copy(store: RedisStore, servers: &[RedisServer]) {
     let runtime = IdempotencyRuntime::builder(Caller::shared())
-        .settings(Settings::default().store_timeout(MINUTE).lease(10 * MINUTE))
+        .settings(failing_open().store_timeout(MINUTE).lease(10 * MINUTE))
         .store(store)
         .build()
         .unwrap();

@@ -11,6 +11,7 @@
 mod startup;
 mod any_server;
 mod settings;
+mod data_loss;
 mod permissions;
 mod tls;
 mod moving_slot;

@@ -2,6 +2,7 @@
 
 use idempotent_runtime::store::{Store as _, StoreErrorKind, Token};
 use idempotent_tests::{
+    log::Log,
     payments::Payments,
     redis::RedisServer,
     store::{claim, key, record},
@@ -75,6 +76,17 @@ async fn with_all_listed_permissions_nothing_is_denied() {
     changed.unwrap_err();
     store.probe().await.unwrap();
     assert_eq!(server.cli(&["ACL", "LOG"]), "");
+}
+
+#[tokio::test]
+async fn a_missing_command_for_staged_records_is_logged_at_the_start() {
+    for command in ["RENAME", "UNLINK"] {
+        let (log, _guard) = Log::begin();
+        let server = RedisServer::with(&[&format!("user default on nopass ~* +@all -{command}")]);
+        store_at(&server.url()).await;
+        let [warning] = log.with("WARN").try_into().unwrap();
+        assert!(warning.contains(&format!("`{command}`")), "{warning}");
+    }
 }
 
 #[tokio::test]

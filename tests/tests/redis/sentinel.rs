@@ -9,7 +9,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     log::Log,
-    redis::{RedisSentinel, RedisServer},
+    redis::{RedisSentinel, RedisServer, assuming_durable},
     store::{claim, key},
     wait::eventually,
 };
@@ -23,7 +23,9 @@ use super::{
 
 async fn store(sentinel: &RedisSentinel) -> RedisStore {
     let urls = sentinel.urls();
-    let store = RedisStore::connect_sentinel(urls, sentinel.name(), NAMESPACE).await;
+    let store = assuming_durable()
+        .connect_sentinel(urls, sentinel.name(), NAMESPACE)
+        .await;
     store.unwrap()
 }
 
@@ -62,7 +64,9 @@ async fn commands_go_to_the_new_master_after_a_failover_or_a_crash() {
 #[tokio::test]
 async fn a_sentinel_that_hangs_does_not_delay_the_start() {
     let sentinel = RedisSentinel::start();
-    let unknown = RedisStore::connect_sentinel(sentinel.urls(), "nobody", NAMESPACE).await;
+    let unknown = assuming_durable()
+        .connect_sentinel(sentinel.urls(), "nobody", NAMESPACE)
+        .await;
     let error = unknown.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store);
     assert!(format!("{error:#}").contains("nobody"), "{error}");
@@ -132,7 +136,7 @@ async fn credentials_are_for_the_master() {
         let urls = urls
             .iter()
             .map(|url| url.replace("://", &format!("://{credentials}@")));
-        RedisStore::connect_sentinel(urls.collect::<Vec<_>>(), sentinel.name(), NAMESPACE)
+        assuming_durable().connect_sentinel(urls.collect::<Vec<_>>(), sentinel.name(), NAMESPACE)
     };
     let store = with("app:secret").await.unwrap();
     let client = Client {

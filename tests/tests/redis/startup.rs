@@ -7,11 +7,9 @@ use idempotent_runtime::{
 use idempotent_tests::{
     cause,
     log::Log,
-    redis::RedisServer,
+    redis::{RedisServer, assuming_durable},
     service::Service,
-    shop::{Shop, ShopVersion, checkout::SHIPPED},
     store::{claim, key},
-    wait::eventually,
 };
 
 use super::{
@@ -53,9 +51,14 @@ async fn wrong_arguments_are_errors() {
 
 #[tokio::test]
 async fn a_reserved_character_in_a_password_is_an_error_that_asks_for_percent_encoding() {
-    for password in ["1#secret", "1?secret", "1/secret", "k/secret"] {
-        let url = format!("redis://user:{password}@localhost");
-        let message = rejected(&url, NAMESPACE, ErrorKind::Configuration).await;
+    for url in [
+        "redis://user:1#secret@localhost",
+        "redis://user:1?secret@localhost",
+        "redis://user:1/secret@localhost",
+        "redis://user:k/secret@localhost",
+        "valkey://localhost:1?k=secret@localhost",
+    ] {
+        let message = rejected(url, NAMESPACE, ErrorKind::Configuration).await;
         assert!(message.contains("percent-encode"), "{message}");
         assert!(!message.contains("secret"), "{message}");
     }
@@ -125,24 +128,6 @@ async fn wrong_credentials_are_an_error() {
 }
 
 #[tokio::test]
-async fn the_log_warns_of_a_server_that_may_remove_records() {
-    let (log, _guard) = Log::begin();
-    let server = RedisServer::start();
-    store(&server).await;
-    assert_eq!(log.with("maxmemory-policy"), [""; 0]);
-    server.cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    let store = store(&server).await;
-    for _ in 0..3 {
-        store.probe().await.unwrap();
-    }
-    let warned = log.with("maxmemory-policy");
-    assert_eq!(warned.len(), 1, "{warned:?}");
-    for part in ["WARN", "allkeys-lru", "noeviction", "a second time"] {
-        assert!(warned[0].contains(part), "{part}: {warned:?}");
-    }
-}
-
-#[tokio::test]
 async fn the_log_warns_once_of_a_server_that_reports_no_memory_limit() {
     let (log, _guard) = Log::begin();
     for (config, warnings) in [
@@ -160,45 +145,6 @@ async fn the_log_warns_once_of_a_server_that_reports_no_memory_limit() {
     }
     let warned = log.with("set `maxmemory`");
     assert!(warned[0].starts_with("WARN"), "{warned:?}");
-}
-
-/// Returns after the worker has listed its due journals.
-async fn finish_a_payment(shop: &Shop, order: &str) {
-    shop.front().start(order).await;
-    assert_eq!(shop.worker().ended(order).await, SHIPPED);
-}
-
-#[tokio::test]
-async fn a_server_without_appendonly_gets_one_warning_if_a_workflow_is_registered() {
-    let (log, _guard) = Log::begin();
-    let durable = RedisServer::with(&["appendonly yes"]);
-    finish_a_payment(&Shop::on(store(&durable).await), "a").await;
-    let server = RedisServer::start();
-    let store = store(&server).await;
-    let shop = Shop::on(store.clone());
-    let without_workflows = shop.with_version(ShopVersion::NoWorkflows).worker();
-    assert_eq!(without_workflows.pay("a").await, "402");
-    assert_eq!(log.with("appendonly"), [""; 0]);
-
-    for order in ["b", "c"] {
-        finish_a_payment(&shop, order).await;
-        store.probe().await.unwrap();
-    }
-    let [warning] = log.with("`appendonly yes`").try_into().unwrap();
-    assert!(warning.starts_with("WARN"), "{warning}");
-}
-
-#[tokio::test]
-async fn a_server_without_appendonly_gets_its_warning_although_it_was_down_at_the_start() {
-    let (log, _guard) = Log::begin();
-    let mut server = RedisServer::start();
-    server.kill();
-    let _worker = Shop::on(store(&server).await).worker();
-    let has_failed = async || !log.with("cannot list the due journals").is_empty();
-    eventually("the worker finds no server", has_failed).await;
-    server.restart();
-    let has_warned = async || log.with("`appendonly yes`").len() == 1;
-    eventually("the store warns", has_warned).await;
 }
 
 #[tokio::test]
@@ -276,7 +222,8 @@ async fn the_application_can_pass_a_connection_of_its_own() {
     let manager = redis::aio::ConnectionManager::new(client.clone())
         .await
         .unwrap();
-    let store = RedisStore::from_connection(manager, NAMESPACE)
+    let store = assuming_durable()
+        .connect_with(manager, NAMESPACE)
         .await
         .unwrap();
     idempotent_runtime::testing::contract(async || store.clone()).await;

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
 use idempotent_tests::{
     http::{Runs, keyed, send},
+    service::failing_open,
     wait::eventually,
 };
 use tokio::time::Instant;
@@ -84,7 +85,7 @@ async fn check_service(wrong: &str) {
             is_command_of_the_store(command).then(|| answer.to_owned())
         }
     });
-    let runtime = IdempotencyRuntime::builder(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(failing_open());
     let runtime = runtime
         .store(store_at(&server.url()).await)
         .build()

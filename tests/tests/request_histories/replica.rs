@@ -17,9 +17,12 @@ use axum::{
 };
 use futures_util::FutureExt as _;
 use idempotent_runtime::{
-    Caller, IdempotencyContext, IdempotencyRuntime, Settings, Subject, Verdict, idempotent,
+    Caller, IdempotencyContext, IdempotencyRuntime, Subject, Verdict, idempotent,
 };
-use idempotent_tests::http::{Reply, send};
+use idempotent_tests::{
+    http::{Reply, send},
+    service::failing_open,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -57,7 +60,7 @@ impl Replica {
         world
             .log
             .write(format_args!("replica {number} starts, wait: {wait:?}"));
-        let settings = Settings::default()
+        let settings = failing_open()
             .retention(RETENTION)
             .lease(LEASE)
             .wait(wait)

@@ -103,6 +103,56 @@ fn each_file_is_embedded_pinned_and_linked_from_the_guide() {
 async fn no_index_depends_on_the_collation_of_the_database() {
     let database = Database::<Postgres>::new().await;
     database.migrate().await;
+    let columns = indexed_columns_with_another_collation(&database).await;
+    assert_eq!(columns, [], r#"declare these columns with `COLLATE "C"`"#);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_statements_of_the_changelog_give_older_tables_that_collation() {
+    let database = Database::<Postgres>::new().await;
+    for file in files::<Postgres>().values() {
+        // Only `ordering_key` has always had its collation.
+        let older = file
+            .replace(r#"text COLLATE "C""#, "text")
+            .replace("ordering_key text", r#"ordering_key text COLLATE "C""#);
+        database.run(older).await.unwrap();
+    }
+    database.migrate().await;
+    let store = PostgresStore::new(database.pool.clone(), "tests").await;
+    let service = Service::on([store.unwrap()]);
+    service.replica().send("/", "tea").await.assert_fresh(201);
+    assert_ne!(indexed_columns_with_another_collation(&database).await, []);
+
+    let changelog = include_str!("../../../CHANGELOG.md");
+    let (_, block) = changelog.split_once("```sql").unwrap();
+    let (statements, _) = block.split_once("```").unwrap();
+    database.run(statements).await.unwrap();
+    assert_eq!(indexed_columns_with_another_collation(&database).await, []);
+
+    // The changelog stops the service meanwhile, so it begins with new connections.
+    database
+        .pool
+        .acquire()
+        .await
+        .unwrap()
+        .close()
+        .await
+        .unwrap();
+    service
+        .replica()
+        .send("/", "tea")
+        .await
+        .assert_replayed(201);
+    for table in [STORE, OUTBOX, INBOX] {
+        database.start(table).await.unwrap();
+    }
+}
+
+/// Returns the index, the column and its collation.
+async fn indexed_columns_with_another_collation(
+    database: &Database<Postgres>,
+) -> Vec<(String, String, String)> {
     // Only the columns that contain text have a collation.
     let query = "SELECT indexrelid::regclass::text, pg_get_indexdef(indexrelid, place::int, true),
             collname::text
@@ -114,7 +164,7 @@ async fn no_index_depends_on_the_collation_of_the_database() {
     let mut columns: Vec<(String, String, String)> = columns.unwrap();
     assert!(!columns.is_empty());
     columns.retain(|(_index, _column, collation)| collation != "C");
-    assert_eq!(columns, [], r#"declare these columns with `COLLATE "C"`"#);
+    columns
 }
 
 databases! {

@@ -371,9 +371,10 @@ async fn a_value_that_cannot_be_read_is_not_overwritten() {
 }
 
 /// A shared cache that offers a lock, like `RedisCache`.
-struct CacheWithLock(MapCache, FaultyLock);
+/// A shared cache, with or without a lock.
+struct SharedCache(MapCache, Option<FaultyLock>);
 
-impl Cache for CacheWithLock {
+impl Cache for SharedCache {
     async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         self.0.get(key).await
     }
@@ -391,14 +392,14 @@ impl Cache for CacheWithLock {
     }
 
     fn lock(&self) -> Option<Arc<dyn DistributedLock>> {
-        Some(Arc::new(self.1.clone()))
+        Some(Arc::new(self.1.clone()?))
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_chosen_lock_is_used_in_place_of_the_lock_of_the_cache() {
     let (own, chosen) = (FaultyLock::new(), FaultyLock::new());
-    let store = || LockedStore::new(CacheWithLock(MapCache::default(), own.clone()));
+    let store = || LockedStore::new(SharedCache(MapCache::default(), Some(own.clone())));
     claims(&store(), Token::unique()).await.unwrap();
     assert_eq!((own.acquires.count(), chosen.acquires.count()), (1, 0));
     claims(&store().lock(chosen.clone()), Token::unique())
@@ -439,7 +440,7 @@ async fn the_start_warns_unless_the_cache_and_the_lock_are_shared() {
         warnings.concat()
     }
     let local = || LockedStore::new(MapCache::default());
-    let shared = || LockedStore::new(CacheWithLock(MapCache::default(), FaultyLock::new()));
+    let shared = || LockedStore::new(SharedCache(MapCache::default(), Some(FaultyLock::new())));
     assert_eq!(warnings(shared()), "");
     for (warning, unshared) in [
         (warnings(local()), "its cache or its lock,"),
@@ -454,4 +455,16 @@ async fn the_start_warns_unless_the_cache_and_the_lock_are_shared() {
         let names_the_method = warning.contains("`DistributedLock::is_shared`");
         assert_eq!(names_the_method, unshared.contains("lock"), "{warning}");
     }
+}
+
+#[test]
+fn a_shared_cache_needs_a_lock_that_the_application_has_chosen() {
+    let builder = || IdempotencyRuntime::builder(Caller::shared());
+    let store = || LockedStore::new(SharedCache(MapCache::default(), None));
+    for builder in [builder().store(store()), builder().store(Wrapper(store()))] {
+        let error = builder.build().unwrap_err().to_string();
+        assert!(error.contains("add `.lock(..)`"), "{error}");
+    }
+    let for_one_process = builder().store(store().lock(StripedLock::new()));
+    drop(for_one_process.build().unwrap());
 }

@@ -35,8 +35,9 @@ impl Shop {
     }
 
     fn replica(&self, on_store_failure: OnStoreFailure) -> Replica {
-        self.service
-            .replica_with(Settings::default().on_store_failure(on_store_failure))
+        let mut service = self.service.clone();
+        service.on_store_failure = Some(on_store_failure);
+        service.replica_with(Settings::default())
     }
 }
 

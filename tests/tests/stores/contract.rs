@@ -10,6 +10,8 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+#[cfg(feature = "much-time")]
+use idempotent_runtime::store::RedisCache;
 use idempotent_runtime::{
     MemoryStore, PostgresStore, SqliteStore,
     lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
@@ -17,9 +19,7 @@ use idempotent_runtime::{
     testing::{self, FaultyStore, LeasedStore},
 };
 #[cfg(feature = "much-time")]
-use idempotent_runtime::{RedisStore, store::RedisCache};
-#[cfg(feature = "much-time")]
-use idempotent_tests::redis::RedisServer;
+use idempotent_tests::redis::{RedisServer, assuming_durable};
 use idempotent_tests::{postgres::PostgresDatabase, sqlite::SqliteFile};
 
 use crate::faulty_cache::MapCache;
@@ -56,7 +56,10 @@ async fn cache_and_lock() {
 #[cfg(feature = "much-time")]
 async fn redis() {
     let server = RedisServer::start();
-    let store = RedisStore::connect(&server.url(), "tests").await.unwrap();
+    let store = assuming_durable()
+        .connect(&server.url(), "tests")
+        .await
+        .unwrap();
     testing::contract(async || store.clone()).await;
 }
 

@@ -93,13 +93,6 @@ idempotent_tests::stores! {
         leases::a_dead_replica_frees_its_key_after_the_lease,
         leases::a_late_failure_does_not_free_the_key_of_another_run,
         on_store_failure::a_handler_fails_open_if_the_application_says_so,
-    }
-
-    [leased, cache_and_lock, redis] encrypted [redis] => {
-        on_store_failure::a_handler_fails_open_by_default,
-    }
-
-    [postgres, sqlite] encrypted [postgres, sqlite] => {
         on_store_failure::a_handler_fails_closed_by_default,
     }
 }

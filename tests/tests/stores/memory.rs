@@ -12,6 +12,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::Outcome,
+    log::Log,
     service::Service,
     store::{Answer, Commands as _, HOUR, fingerprint, journal, key, record},
 };
@@ -77,8 +78,53 @@ async fn close_journal(store: &MemoryStore, n: u64, bytes: usize, retention: Dur
 }
 
 #[tokio::test(start_paused = true)]
+async fn by_default_a_flood_blocks_new_keys_for_an_hour_and_evicts_no_recent_record() {
+    let (log, _guard) = Log::begin();
+    let store = MemoryStore::new().try_max_bytes(16 << 10).unwrap();
+    let service = Service::on([store]);
+    let replica = service.replica();
+    let order = async |key: &str| replica.spawn_with("/", key, "tea").await.unwrap();
+    order("old").await.assert_fresh(201);
+    advance(HOUR / 2).await;
+    order("recent").await.assert_fresh(201);
+    advance(HOUR / 2).await;
+
+    for n in 0..100 {
+        order(&format!("flood-{n}")).await;
+    }
+    let runs = service.runs.count();
+    order("recent").await.assert_replayed(201);
+    order("new").await.assert_fresh(503);
+    assert_eq!(service.runs.count(), runs);
+    let [eviction] = log.with("discards").try_into().unwrap();
+    let rejection = log.with("gets a 503").remove(0);
+    for line in [eviction, rejection] {
+        assert!(line.contains("`max_bytes`"), "{line}");
+    }
+
+    advance(HOUR).await;
+    order("new").await.assert_fresh(201);
+    order("old").await.assert_fresh(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn by_default_large_responses_give_way_before_a_key_is_rejected() {
+    let store = store_of_one_mib(WhenFull::default());
+    for n in 0..100 {
+        store
+            .put(&key(n), claim(Token::unique()), HOUR)
+            .await
+            .unwrap();
+        put_record(&store, n, 50_000, HOUR).await;
+        advance(Duration::from_millis(1)).await;
+    }
+    assert!(!has_body(&store, 0).await);
+    assert!(has_body(&store, 99).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_store_removes_the_oldest_records() {
-    let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
+    let store = store_of_one_mib(WhenFull::Evict);
     for n in 0..5000 {
         let bytes = if n % 100 == 0 { 50_000 } else { 200 };
         put_record(&store, n, bytes, HOUR * if n % 2 == 0 { 1 } else { 24 }).await;

@@ -7,7 +7,10 @@ use idempotent_runtime::{
     Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Subject, idempotent,
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
-use idempotent_tests::http::{InMemory, hang_up, keyed, send};
+use idempotent_tests::{
+    http::{InMemory, hang_up, keyed, send},
+    service::failing_open,
+};
 use opentelemetry::{
     Context, KeyValue,
     trace::{TraceContextExt as _, TraceId},
@@ -48,7 +51,7 @@ fn app(runtime: IdempotencyRuntime) -> Router {
 
 fn faulty_app() -> (Router, FaultyStore<LeasedStore>) {
     let store = FaultyStore::new(LeasedStore::new());
-    let builder = IdempotencyRuntime::builder(Caller::shared());
+    let builder = IdempotencyRuntime::builder(Caller::shared()).settings(failing_open());
     (app(builder.store(store.clone()).build().unwrap()), store)
 }
 

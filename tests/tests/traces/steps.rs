@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, RuntimeBuilder, Settings, SqliteStore, Tx, idempotent,
+    BoxError, Caller, IdempotencyRuntime, MemoryStore, RuntimeBuilder, Settings, SqliteStore, Tx,
+    idempotent,
     testing::LeasedStore,
     workflow::{CallSafety, Steps, Workflow},
 };
@@ -39,6 +40,7 @@ async fn start<W: Workflow + Default>() -> W {
 
 fn builder() -> RuntimeBuilder {
     IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
         .settings(Settings::default().workflows(|workflows| workflows.worker_concurrency(0)))
 }
 
@@ -156,7 +158,9 @@ impl Workflow for Abandoned {
 
 #[tokio::test(start_paused = true)]
 async fn each_attempt_of_the_worker_is_a_trace_with_the_id_of_the_request() {
-    let builder = IdempotencyRuntime::builder(Caller::shared()).store(LeasedStore::new());
+    let builder = IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
+        .store(LeasedStore::new());
     let (app, runtime) = app::<Abandoned>(builder);
     let first = trace_request(&app).await;
     let [request] = first.spans(REQUEST).await;
@@ -206,7 +210,9 @@ impl Workflow for Patient {
 
 #[tokio::test(start_paused = true)]
 async fn a_check_without_a_result_has_the_outcome_waiting_and_no_error() {
-    let builder = IdempotencyRuntime::builder(Caller::shared()).store(LeasedStore::new());
+    let builder = IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
+        .store(LeasedStore::new());
     let (app, _runtime) = app::<Patient>(builder);
     let [first_check] = trace_request(&app).await.spans(STEP).await;
     let trace = Trace::with(WORKFLOW, WORKFLOW, Patient::NAME).await;

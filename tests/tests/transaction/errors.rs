@@ -1,16 +1,15 @@
-//! Errors that look like a success.
+//! Errors that a verdict commits.
 
 use axum::{
     Extension, Router,
     body::Body,
     extract::Request,
     http::{StatusCode, response::Parts},
-    response::{IntoResponse as _, Redirect, Response},
     routing::{MethodRouter, post},
 };
 use idempotent_runtime::{Tx, Verdict, idempotent};
 use idempotent_tests::{
-    http::{Outcome, keyed, send},
+    http::{keyed, send},
     log::Log,
 };
 use sqlx::{Postgres, Sqlite};
@@ -26,15 +25,8 @@ fn always_store(_: &Parts) -> Verdict {
     Verdict::Store
 }
 
-/// What two equal requests have caused.
-#[derive(Debug, PartialEq)]
-struct Effects {
-    second: Outcome,
-    rows: i64,
-    warnings: usize,
-}
-
-async fn send_twice(route: MethodRouter, has_key: bool, warning: &str) -> Effects {
+/// Sends a request twice, and returns how often the log has this warning.
+async fn send_twice(route: MethodRouter, has_key: bool, warning: &str) -> usize {
     let service = OrderService::sqlite().await;
     let runtime = Extension(service.runtime.clone());
     let app = Router::new().route("/", route).layer(runtime);
@@ -47,29 +39,8 @@ async fn send_twice(route: MethodRouter, has_key: bool, warning: &str) -> Effect
     };
     let (log, _guard) = Log::begin();
     send(&app, request()).await;
-    Effects {
-        second: send(&app, request()).await.outcome(),
-        rows: service.rows("tea").await,
-        warnings: log.with(warning).len(),
-    }
-}
-
-#[tokio::test]
-async fn an_error_without_a_status_rolls_back() {
-    #[idempotent(transaction)]
-    async fn transfer(tx: Tx<Sqlite>) -> Result<String, String> {
-        insert(tx).await;
-        Err("no such account".to_owned())
-    }
-    for has_key in [true, false] {
-        let effects = send_twice(post(transfer), has_key, "that Axum sends as a 200").await;
-        let expected = Effects {
-            second: Outcome::Fresh(200),
-            rows: 0,
-            warnings: 1,
-        };
-        assert_eq!(effects, expected, "{has_key}");
-    }
+    send(&app, request()).await;
+    log.with(warning).len()
 }
 
 #[tokio::test]
@@ -100,32 +71,9 @@ async fn a_commit_after_a_server_error_is_logged_once() {
             (post(declined), 0),
             (post(without_transaction), 0),
         ] {
-            let effects = send_twice(route, has_key, "WARN a transaction is committed").await;
-            assert_eq!(effects.warnings, warnings, "{effects:?}");
+            let logged = send_twice(route, has_key, "WARN a transaction is committed").await;
+            assert_eq!(logged, warnings, "{has_key}");
         }
-    }
-}
-
-#[tokio::test]
-async fn a_redirect_that_rolls_back_without_a_verdict_is_logged_once() {
-    #[idempotent(transaction)]
-    async fn submit(Extension(verdict): Extension<Option<Verdict>>, tx: Tx<Sqlite>) -> Response {
-        insert(tx).await;
-        (verdict, Redirect::to("/thanks")).into_response()
-    }
-    for (verdict, has_key, rows, warnings) in [
-        (None, true, 0, 1),
-        (None, false, 0, 1),
-        (Some(Verdict::Release), true, 0, 0),
-        (Some(Verdict::Store), true, 1, 0),
-    ] {
-        let route = post(submit).layer(Extension(verdict));
-        let effects = send_twice(route, has_key, "a redirect without a verdict").await;
-        assert_eq!(
-            (effects.rows, effects.warnings),
-            (rows, warnings),
-            "{verdict:?}"
-        );
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod setup;
 mod outcome;
+mod hidden_rollback;
 mod errors;
 mod options;
 mod without_key;

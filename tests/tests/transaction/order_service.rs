@@ -11,7 +11,7 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, PostgresStore, Settings, SqliteStore, Tx, idempotent,
+    Caller, IdempotencyRuntime, MemoryStore, PostgresStore, Settings, SqliteStore, Tx, idempotent,
 };
 use idempotent_tests::{
     http::{InMemory, Reply, Runs, keyed, post as request, send},
@@ -308,6 +308,7 @@ pub(crate) async fn with_records_in_memory(service: &OrderService) -> Router {
         panic!("the service is on PostgreSQL")
     };
     let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
         .transactions(
             SqliteStore::new(pool.clone(), "transactions")
                 .await

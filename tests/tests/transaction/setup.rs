@@ -1,13 +1,14 @@
 //! The store for transactions, and unit tests of handlers with a transaction.
 
 use axum::http::StatusCode;
-use idempotent_runtime::Tx;
+use idempotent_runtime::{Caller, IdempotencyRuntime, SqliteStore, Tx};
 use idempotent_tests::{
     http::{
         Outcome::{Fresh, Replayed},
         Runs, send,
     },
     log::Log,
+    sqlite::SqliteFile,
 };
 
 use crate::order_service::{
@@ -60,4 +61,14 @@ async fn a_unit_test_can_pass_its_own_transaction() {
     let response = called(Runs::default(), pool.begin().await.unwrap().into(), "tea").await;
     assert_eq!(response.status(), StatusCode::CREATED);
     assert_eq!(service.rows("tea").await, 0);
+}
+
+#[tokio::test]
+async fn a_store_for_transactions_needs_a_store_for_the_other_handlers() {
+    let file = SqliteFile::new();
+    SqliteStore::migrate(&file.pool()).await.unwrap();
+    let store = SqliteStore::new(file.pool(), "tests").await.unwrap();
+    let builder = IdempotencyRuntime::builder(Caller::shared()).transactions(store);
+    let error = builder.build().unwrap_err().to_string();
+    assert!(error.contains("add a `.store(..)`"), "{error}");
 }

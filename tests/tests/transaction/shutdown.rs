@@ -8,7 +8,7 @@ use axum::{
     extract::{Request, State},
     routing::post,
 };
-use idempotent_runtime::{Caller, IdempotencyRuntime, SqliteStore, Tx, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, SqliteStore, Tx, idempotent};
 use idempotent_tests::{
     http::{Runs, send, until},
     shutdown::{assert_rejected, shut_down},
@@ -95,7 +95,9 @@ async fn work_that_a_transaction_begins_during_the_shutdown_is_waited_for() {
         drop(timeout(MOMENT / 10, job).await);
     }
     let store = SqliteStore::connect("sqlite::memory:", "tests").await;
-    let runtime = IdempotencyRuntime::builder(Caller::shared()).transactions(store.unwrap());
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
+        .transactions(store.unwrap());
     let (runtime, runs) = (runtime.build().unwrap(), Runs::default());
     let app = Router::new().route("/", post(begin_job));
     let app = app

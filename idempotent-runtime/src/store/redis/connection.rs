@@ -21,20 +21,22 @@ use std::{
 use futures_util::future::try_join;
 use parking_lot::Mutex;
 use redis::{
-    Cmd, ErrorKind, FromRedisValue, RedisError, RedisResult, ServerErrorKind,
+    Cmd, ErrorKind, FromRedisValue, RedisError, RedisResult, ServerErrorKind, Value,
     aio::MultiplexedConnection, cmd, from_redis_value,
 };
 use tokio::{select, time::timeout};
 
 use super::{
+    data_loss::{AcceptedLoss, DataLoss, NewWork},
     errors::{is_connection_lost, is_rejection, may_be_demoted, unusable},
     script::Script,
     server::{Link, Server, reaches_all_masters},
-    startup_check::{PersistenceWarning, WRITABLE_REPLICA},
+    startup_check::WRITABLE_REPLICA,
     wake_waiters::Waiters,
 };
 use crate::{
     clock::{self, Instant},
+    error::StoreError,
     store::probe,
 };
 
@@ -63,12 +65,12 @@ pub(super) struct Connection {
     /// True if the server rejected the last attempt to connect. Of several rejections in a row,
     /// only the first is logged.
     is_rejection_logged: AtomicBool,
-    persistence: PersistenceWarning,
+    pub(super) data_loss: DataLoss,
 }
 
 impl Connection {
     /// Does not connect yet. Call [`reconnect`](Self::reconnect) for this.
-    pub(super) fn new(server: Server, check_key: String) -> Self {
+    pub(super) fn new(server: Server, check_key: String, accepted: AcceptedLoss) -> Self {
         Self {
             server,
             check_key,
@@ -79,14 +81,38 @@ impl Connection {
             // If the server rejects the first connection, `RedisStore::connect` returns an error,
             // so this need not be logged.
             is_rejection_logged: AtomicBool::new(true),
-            persistence: PersistenceWarning::default(),
+            data_loss: DataLoss::new(accepted),
         }
     }
 
-    /// Logs one warning if the first connection has found a server without `appendonly`.
-    pub(super) fn warn_of_missing_persistence(&self) {
-        if self.link.lock().is_some() {
-            self.persistence.log_once(&self.server);
+    /// Fails if the server could lose `work`. Its settings are read again in the background, so that
+    /// no request waits for them.
+    pub(super) fn check_new(self: &Arc<Self>, work: NewWork) -> Result<(), StoreError> {
+        let checked = self.data_loss.check(work);
+        if self.data_loss.begin_check_if_due(checked.is_err()) {
+            let this = Arc::clone(self);
+            drop(tokio::spawn(async move { this.read_risks().await }));
+        }
+        checked
+    }
+
+    /// Opens the first connection if the server was down at the start, which shows its settings.
+    pub(super) async fn ensure_connected(&self) -> RedisResult<()> {
+        if self.link.lock().is_none() {
+            Box::pin(self.replace(None)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn read_risks(&self) {
+        let Some(link) = self.link.lock().clone() else {
+            return;
+        };
+        let risks = timeout(CONNECT_TIMEOUT, link.risks()).await;
+        let mut current = self.link.lock().clone().into_iter();
+        // A new connection may lead to another server.
+        if current.any(|current| Arc::ptr_eq(&current, &link)) {
+            self.data_loss.update(risks.ok().flatten());
         }
     }
 
@@ -219,7 +245,7 @@ impl Connection {
         if let Some(newer) = self.link.lock().clone().filter(is_newer) {
             return Ok(newer);
         }
-        let mut opened = Box::pin(self.server.open(old.as_deref(), &self.persistence)).await;
+        let mut opened = Box::pin(self.server.open(old.as_deref(), &self.data_loss)).await;
         if let (None, Ok(first)) = (&old, &opened) {
             let checks = try_join(check_replica_setting(first), self.check_permissions(first));
             opened = Box::pin(checks).await.and(opened);
@@ -251,8 +277,18 @@ impl Connection {
             .arg(include_str!("check_permissions.lua"))
             .arg(1)
             .arg(&self.check_key);
-        let Ok(Err(error)) = timeout(CHECK_TIMEOUT, link.send(&check)).await else {
-            return Ok(());
+        let error = match timeout(CHECK_TIMEOUT, link.send(&check)).await {
+            Ok(Err(error)) => error,
+            Ok(Ok(Value::BulkString(command))) => {
+                tracing::warn!(
+                    "{} does not allow the command `{}`, so a record above 2 KiB can be sent and \
+                     stored twice: grant the user this command, under its usual name",
+                    self.server,
+                    command.escape_ascii()
+                );
+                return Ok(());
+            }
+            _ => return Ok(()),
         };
         let advice = match (error.code(), &self.server) {
             (Some("MOVED"), Server::Single(_)) => "use `connect_cluster`",

@@ -28,6 +28,7 @@ use redis::{Cmd, FromRedisValue, RedisResult, cmd};
 
 use super::{
     FIND, RedisStore,
+    data_loss::NewWork,
     errors::{explain, is_slot_moving},
     milliseconds,
     script::{Found, Script},
@@ -38,7 +39,7 @@ use crate::{
     clock,
     store::{
         self, AgeRange, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
-        Journals, ListPosition, StorageKey, StoreErrorKind, Swap, UnixMillis, format,
+        Journals, ListPosition, StorageKey, Store, StoreErrorKind, Swap, UnixMillis, format,
     },
 };
 
@@ -85,6 +86,10 @@ impl List<'_> {
 
 /// The counts and the ages that `stats.lua` returns for an index.
 type IndexStats = ([usize; 6], [i64; 2]);
+
+fn is_open_journal(entry: Option<&Entry>) -> bool {
+    matches!(entry, Some(Entry::Journal(journal)) if journal.state.is_open())
+}
 
 fn parse_position(member: &str, prefix: &str) -> Option<ListPosition> {
     let mut fields = member.strip_prefix(prefix)?.split(' ').skip(1);
@@ -169,6 +174,17 @@ impl RedisStore {
         new: Option<Entry>,
         lifetime: Duration,
     ) -> store::Result<Swap> {
+        if is_open_journal(new.as_ref())
+            && let Some(rejection) = self.rejection_of(NewWork::Workflow).await?
+        {
+            let stored = self.get(key).await?;
+            if stored.as_ref().map(Entry::version) != expected {
+                return Ok(Swap::Rejected { stored });
+            }
+            if !is_open_journal(stored.as_ref()) {
+                return Err(rejection);
+            }
+        }
         let index = self.index(hash_tag(key));
         let key = self.key(key);
         let expected = expected.map_or_else(String::new, |expected| {
@@ -408,7 +424,7 @@ impl Journals for RedisStore {
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
         // Only a runtime with a registered workflow lists due journals.
-        self.connection.warn_of_missing_persistence();
+        self.connection.data_loss.warn_if_workflows_are_rejected();
         if !self.may_have_due(workflow).await {
             return Ok(Vec::new());
         }

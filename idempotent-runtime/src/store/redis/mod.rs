@@ -2,6 +2,7 @@
 
 mod cache;
 mod lock;
+mod options;
 mod journals;
 mod large_record;
 mod connection;
@@ -10,6 +11,7 @@ mod server;
 mod given_connection;
 mod handshake;
 mod startup_check;
+mod data_loss;
 mod wake_waiters;
 mod errors;
 
@@ -26,16 +28,16 @@ use futures_util::future::join;
 use once_cell::sync::Lazy;
 use redis::{Cmd, RedisResult, Value, aio::ConnectionLike, pipe};
 
-pub use self::{cache::RedisCache, lock::RedisLock};
+pub use self::{cache::RedisCache, lock::RedisLock, options::RedisOptions};
 use self::{
     connection::Connection,
+    data_loss::{AcceptedLoss, NewWork},
     errors::{connect_failed, explain, is_rejection},
-    given_connection::GivenConnection,
     journals::hash_tag,
     large_record::{MAX_READ_BYTES, MAX_WRITE_BYTES, TransferLimit},
     lock::ReleaseTurns,
     script::{Found, MAX_SMALL_BYTES, MAX_UNSTAGED_BYTES, Script, is_record},
-    server::{Server, parse, parse_all},
+    server::Server,
 };
 use super::{
     Claim, Entry, Journals, Put, StorageKey, Store, StoreError, Swap, Token, command_timeout,
@@ -82,21 +84,26 @@ const MAX_VALUE_BYTES: usize = 512 << 20;
 /// # The server
 ///
 /// * **Memory.** Set [`maxmemory`](crate::guide::capacity#redis) and `maxmemory-policy noeviction`.
-///   Without a limit, the server grows until it is killed. With any other policy, a full server
-///   deletes claims and records. In both cases requests can run a second time, so the store logs a
-///   warning at its first connection. With both settings, a full server still replays records, and
-///   requests with new keys get a 503. A full server also accepts the record of a request whose
-///   handler has already run. If that record is larger than 2 KiB and does not fit, it is stored
-///   without its response.
+///   Without a limit, the server grows until it is killed, so the store logs a warning at its first
+///   connection. A full server still replays records, and requests with new keys get a 503. It also
+///   accepts the record of a request whose handler has already run. If that record is larger than
+///   2 KiB and does not fit, it is stored without its response.
+/// * **Eviction.** With a limit and any other policy, a full server would delete claims and records.
+///   So [`connect`](Self::connect) rejects such a server, unless you
+///   [allow eviction](RedisOptions::allow_eviction). If the store finds such a policy later, requests
+///   with new keys get a 503 until you change it. Replays, running requests and open workflows
+///   continue. While new keys arrive, the store reads the settings every ten seconds.
 /// * **Persistence and failover.** Redis confirms a write before a replica or the disk has it. If a
 ///   claim or a record is lost in a crash or a failover, its request can run again.
 ///   `appendonly yes` with `appendfsync always`, and `min-replicas-to-write`, make this less
 ///   likely, but not impossible. If it must not happen, keep the record in the database that the
 ///   handler writes to.
 /// * **Workflows.** If Redis loses the journal (the saved progress) of an unfinished workflow,
-///   nothing continues that workflow, although the customer may have paid. So workflows need all of
-///   the settings above, and even then a failover can lose a journal. The store logs a warning if a
-///   workflow is registered and `appendonly` is off. For payments, prefer `PostgresStore`.
+///   nothing continues that workflow, although the customer may have paid. So while `appendonly` is
+///   off, no new workflow begins, unless you
+///   [declare the server durable](RedisOptions::assume_durable). Its request gets a 503, and
+///   `start` returns an error. Even with all of the settings above, a failover can lose a journal,
+///   so for payments, prefer `PostgresStore`.
 /// * **Other settings.** See [Server settings](crate::guide::servers#redis).
 /// * **Leases.** The clock of the Redis server measures leases. Leases also expire while this
 ///   server hangs. If its clock is set back, claims and locks last that much longer.
@@ -200,10 +207,10 @@ impl RedisStore {
     /// is not set up.
     /// [`Store`](ErrorKind::Store): the server is older than version 7.0, does not speak RESP3,
     /// rejects the password, does not allow the scripts and commands of the store, is a sentinel or
-    /// a node of a cluster, or has the setting `replica-read-only no`.
+    /// a node of a cluster, has the setting `replica-read-only no`, or
+    /// [evicts keys](Self#the-server).
     pub async fn connect(url: &str, namespace: &str) -> Result<Self, Error> {
-        let server = Server::Single(Box::new(parse(url)?));
-        Self::open(server, namespace).await
+        RedisOptions::new().connect(url, namespace).await
     }
 
     /// Connects to the master that the sentinels at `urls` know by the name `master`. Write the
@@ -218,12 +225,9 @@ impl RedisStore {
         master: &str,
         namespace: &str,
     ) -> Result<Self, Error> {
-        let server = Server::Sentinel {
-            sentinels: parse_all(urls)?,
-            master: master.to_owned(),
-            is_warned: AtomicBool::new(false),
-        };
-        Self::open(server, namespace).await
+        RedisOptions::new()
+            .connect_sentinel(urls, master, namespace)
+            .await
     }
 
     /// Connects to a cluster. `urls` are the addresses of some of its nodes. List several nodes,
@@ -237,7 +241,7 @@ impl RedisStore {
         urls: impl IntoIterator<Item = U>,
         namespace: &str,
     ) -> Result<Self, Error> {
-        Self::open(Server::Cluster(parse_all(urls)?), namespace).await
+        RedisOptions::new().connect_cluster(urls, namespace).await
     }
 
     /// Uses a connection that the application has opened, such as a
@@ -264,24 +268,30 @@ impl RedisStore {
     where
         C: ConnectionLike + Clone + Send + Sync + 'static,
     {
-        let connection = GivenConnection::new(connection, check_key(namespace));
-        Self::open(Server::Given(Arc::new(connection)), namespace).await
+        RedisOptions::new()
+            .connect_with(connection, namespace)
+            .await
     }
 
-    async fn open(server: Server, namespace: &str) -> Result<Self, Error> {
+    async fn open(server: Server, namespace: &str, accepted: AcceptedLoss) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
-        let connection = Connection::new(server, check_key(namespace.as_str()));
-        if let Err(error) = connection.reconnect().await {
-            let server = &connection.server;
-            if is_rejection(&error) {
-                let unusable = Error::new(ErrorKind::Store, format!("{server} cannot be used"));
-                return Err(unusable.with_source(error));
-            }
-            tracing::warn!(
+        let connection = Connection::new(server, check_key(namespace.as_str()), accepted);
+        let server = &connection.server;
+        let unusable = || Error::new(ErrorKind::Store, format!("{server} cannot be used"));
+        match connection.reconnect().await {
+            Ok(()) => {}
+            Err(error) if is_rejection(&error) => return Err(unusable().with_source(error)),
+            Err(error) => tracing::warn!(
                 "{server} cannot be reached, so the service starts without it and connects later: \
                  {error}"
-            );
+            ),
         }
+        // A new connection reads the settings of only one node.
+        if let Server::Cluster(_) = server {
+            connection.read_risks().await;
+        }
+        let checked = connection.data_loss.check(NewWork::Request);
+        checked.map_err(|error| unusable().with_source(error))?;
         Ok(Self {
             connection: Arc::new(connection),
             namespace,
@@ -290,6 +300,13 @@ impl RedisStore {
             large_writes: TransferLimit::new(MAX_WRITE_BYTES),
             lock_releases: Arc::default(),
         })
+    }
+
+    /// Returns the error for a write that begins `work`, if the server could lose this work.
+    async fn rejection_of(&self, work: NewWork) -> store::Result<Option<StoreError>> {
+        let connected = self.connection.ensure_connected().await;
+        connected.map_err(|error| explain(&self.connection.server.to_string(), error))?;
+        Ok(self.connection.check_new(work).err())
     }
 
     /// The key in Redis. A cluster chooses the node by the text in braces, so all keys of a request
@@ -424,6 +441,15 @@ impl Store for RedisStore {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
+        if let Entry::Claim(_) = entry
+            && let Some(rejection) = self.rejection_of(NewWork::Request).await?
+        {
+            match self.get(key).await? {
+                None => return Err(rejection),
+                Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Rejected { stored }),
+                Some(_own_claim) => {}
+            }
+        }
         if let Entry::Journal(_) = entry {
             let swap = Box::pin(self.compare_and_set(key, None, Some(entry), lifetime));
             return Ok(match swap.await? {

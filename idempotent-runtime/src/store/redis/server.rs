@@ -14,13 +14,13 @@ use std::{
 
 use futures_util::future::join;
 use redis::{
-    Cmd, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, PushInfo,
+    Cmd, ConnectionAddr, ConnectionInfo, InfoDict, IntoConnectionInfo, ProtocolVersion, PushInfo,
     RedisConnectionInfo, RedisError, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection, SendError},
     cluster::ClusterClient,
     cluster_async::ClusterConnection,
     cluster_routing::{MultipleNodeRoutingInfo, ResponsePolicy, RoutingInfo},
-    cmd,
+    cmd, from_redis_value,
     io::tcp::{TcpSettings, socket2::TcpKeepalive},
     pipe,
 };
@@ -30,10 +30,11 @@ use tokio::{
 };
 
 use super::{
+    data_loss::{DataLoss, Risks},
     errors::{busy, connect_failed, explain_handshake, is_rejection, unusable},
     given_connection::GivenConnection,
     handshake::{first_success, handshake, without_timeouts},
-    startup_check::{CheckReason, PersistenceWarning, check},
+    startup_check::{CheckReason, check, hides_info},
     wake_waiters::Waiters,
 };
 use crate::{
@@ -103,6 +104,22 @@ impl Link {
         }
     }
 
+    /// Reads the settings of the server, or of all masters of a cluster. `None` after a failure.
+    pub(super) async fn risks(&self) -> Option<Risks> {
+        let reply = match self {
+            Self::Cluster(cluster) => ask_masters(cluster, "INFO", ResponsePolicy::Special).await,
+            _ => self.info().await,
+        };
+        let masters = match reply {
+            Ok(Value::Nil) => return None,
+            Ok(Value::Map(by_address)) => by_address.into_iter().map(|(_, info)| info).collect(),
+            Ok(info) => vec![info],
+            Err(error) => return hides_info(&error).then(Risks::default),
+        };
+        let masters: Vec<InfoDict> = from_redis_value(Value::Array(masters)).ok()?;
+        Some(Risks::of(&masters))
+    }
+
     /// True after any reply of the server, even an error. False if the connection has failed.
     async fn answers(&self) -> bool {
         let error = self.info().await.err();
@@ -156,12 +173,8 @@ async fn ask_masters(
 impl Server {
     /// Opens a connection that replaces `old`, and tells the server to close `old`. If this fails
     /// or hangs, keeps `old` if its server still answers: for example, only DNS may be down.
-    pub(super) async fn open(
-        &self,
-        old: Option<&Link>,
-        persistence: &PersistenceWarning,
-    ) -> RedisResult<Link> {
-        let new = self.open_new(old, persistence);
+    pub(super) async fn open(&self, old: Option<&Link>, data_loss: &DataLoss) -> RedisResult<Link> {
+        let new = self.open_new(old, data_loss);
         let Some(old) = old else {
             return new.await;
         };
@@ -172,7 +185,7 @@ impl Server {
         };
         match opened {
             Ok(new) => Ok(new),
-            Err(error) => self.keep_or_retry(old, error, persistence).await,
+            Err(error) => self.keep_or_retry(old, error, data_loss).await,
         }
     }
 
@@ -184,7 +197,7 @@ impl Server {
         &self,
         old: &Link,
         mut error: RedisError,
-        persistence: &PersistenceWarning,
+        data_loss: &DataLoss,
     ) -> RedisResult<Link> {
         let may_retry = probe::is_running() && matches!(old, Link::Single { .. });
         let mut old_answers = pin!(old.answers());
@@ -196,20 +209,16 @@ impl Server {
                 _ => return Err(error),
             }
             probe::mark_retrying(io::Error::other(error.to_string()));
-            match self.open_new(Some(old), persistence).await {
+            match self.open_new(Some(old), data_loss).await {
                 Ok(new) => return Ok(new),
                 Err(next) => error = next,
             }
         }
     }
 
-    async fn open_new(
-        &self,
-        old: Option<&Link>,
-        persistence: &PersistenceWarning,
-    ) -> RedisResult<Link> {
+    async fn open_new(&self, old: Option<&Link>, data_loss: &DataLoss) -> RedisResult<Link> {
         match self {
-            Self::Single(server) => self.open_single((**server).clone(), old, persistence).await,
+            Self::Single(server) => self.open_single((**server).clone(), old, data_loss).await,
             Self::Sentinel {
                 sentinels, master, ..
             } => {
@@ -217,21 +226,17 @@ impl Server {
                     Box::pin(async move {
                         let server = find_master(sentinel, master).await?;
                         probe::restart_timeout();
-                        self.open_single(server, old, persistence).await
+                        self.open_single(server, old, data_loss).await
                     })
                 });
                 // All sentinels are asked at once, so that a sentinel that hangs does not delay the
                 // others. The first working master that a sentinel names is used.
                 first_success(masters.collect()).await
             }
-            Self::Cluster(nodes) => self.open_cluster(nodes, old, persistence).await,
+            Self::Cluster(nodes) => self.open_cluster(nodes, old, data_loss).await,
             Self::Given(connection) => {
-                check(
-                    self,
-                    connection.info().await,
-                    check_reason(old),
-                    persistence,
-                )?;
+                let mode = check(self, connection.info().await, check_reason(old))?;
+                data_loss.update(mode.risks);
                 Ok(Link::Given(Arc::clone(connection)))
             }
         }
@@ -241,7 +246,7 @@ impl Server {
         &self,
         server: ConnectionInfo,
         old: Option<&Link>,
-        persistence: &PersistenceWarning,
+        data_loss: &DataLoss,
     ) -> RedisResult<Link> {
         let waiters = Arc::<Waiters>::default();
         let woken = Arc::clone(&waiters);
@@ -283,7 +288,7 @@ impl Server {
             ))
         })?;
         let (server_info, info): (RedisResult<Value>, RedisResult<String>) = replies;
-        let role = check(self, server_info, check_reason(old), persistence)?;
+        let role = check(self, server_info, check_reason(old))?;
         if role.is_cluster_node {
             return Err(unusable(
                 "this server belongs to a cluster: use `connect_cluster`",
@@ -309,6 +314,7 @@ impl Server {
                  would reject all writes"
             );
         }
+        data_loss.update(role.risks);
         Ok(Link::Single {
             connection,
             info: info.unwrap_or_default().into(),
@@ -322,7 +328,7 @@ impl Server {
         &self,
         nodes: &[ConnectionInfo],
         old: Option<&Link>,
-        persistence: &PersistenceWarning,
+        data_loss: &DataLoss,
     ) -> RedisResult<Link> {
         // One login shows how far away the cluster is. Its error also names the reason, such as a
         // wrong password, which the error of the cluster client does not.
@@ -352,7 +358,8 @@ impl Server {
             )))
         })?;
         let link = Link::Cluster(cluster);
-        check(self, link.info().await, check_reason(old), persistence)?;
+        let mode = check(self, link.info().await, check_reason(old))?;
+        data_loss.update(mode.risks);
         Ok(link)
     }
 }

@@ -1,13 +1,10 @@
 //! Checks the version and the settings of each server before the first command is sent to it.
 
-use std::{
-    fmt::Display,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::{fmt::Display, slice};
 
-use redis::{InfoDict, RedisResult, Value, from_redis_value};
+use redis::{InfoDict, RedisError, RedisResult, Value, from_redis_value};
 
-use super::errors::unusable;
+use super::{data_loss::Risks, errors::unusable};
 
 /// The first version whose command `SET` can have the options `NX` and `GET` together.
 const MIN_MAJOR_VERSION: u32 = 7;
@@ -29,25 +26,8 @@ pub(super) struct ServerMode {
     pub(super) is_cluster_node: bool,
     /// The server confirms writes even if no replica is connected.
     pub(super) writes_without_replicas: bool,
-}
-
-/// The warning for a server without `appendonly`. It matters only to a service with workflows, and
-/// a store usually connects before these are registered.
-#[derive(Default)]
-pub(super) struct PersistenceWarning {
-    is_pending: AtomicBool,
-}
-
-impl PersistenceWarning {
-    pub(super) fn log_once(&self, server: &impl Display) {
-        if self.is_pending.swap(false, Ordering::Relaxed) {
-            tracing::warn!(
-                "{server} has no append-only file, so a crash of Redis loses open workflows, and a \
-                 customer can pay for an order that never ships: set `appendonly yes` and \
-                 `appendfsync always`, or use `PostgresStore`"
-            );
-        }
-    }
+    /// `None` if the server has not replied in time.
+    pub(super) risks: Option<Risks>,
 }
 
 /// Checks the reply to `INFO`. Skips each check whose value is missing in the reply.
@@ -55,17 +35,17 @@ pub(super) fn check(
     server: &impl Display,
     info: RedisResult<Value>,
     reason: CheckReason,
-    persistence: &PersistenceWarning,
 ) -> RedisResult<ServerMode> {
     let info = match info {
-        // The Redis user may not run `INFO`, or the server does not know this command. So nothing
-        // can be checked.
-        Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => {
-            return Ok(ServerMode::default());
+        Err(error) if hides_info(&error) => {
+            return Ok(ServerMode {
+                risks: Some(Risks::default()),
+                ..ServerMode::default()
+            });
         }
         info => info?,
     };
-    let Ok(info) = from_redis_value::<InfoDict>(info) else {
+    let Ok(Some(info)) = from_redis_value::<Option<InfoDict>>(info) else {
         return Ok(ServerMode::default());
     };
     let field = |name: &str| info.get::<String>(name);
@@ -91,6 +71,7 @@ pub(super) fn check(
         // `INFO` has the second field only if `min-replicas-to-write` is in effect.
         writes_without_replicas: field("connected_slaves").is_some()
             && field("min_slaves_good_slaves").is_none(),
+        risks: Some(Risks::of(slice::from_ref(&info))),
     };
     if field("slave_read_only").as_deref() == Some("0") && !role.is_cluster_node {
         return Err(unusable(WRITABLE_REPLICA));
@@ -101,24 +82,17 @@ pub(super) fn check(
              a master"
         );
     }
-    if let Some(policy) = field("maxmemory_policy")
-        && policy != "noeviction"
-        && reason == CheckReason::FirstConnection
-    {
-        tracing::warn!(
-            "{server} deletes claims and records when its memory is full, so requests can run a \
-             second time: change its setting `maxmemory-policy` from `{policy}` to `noeviction`"
-        );
-    }
     if field("maxmemory").as_deref() == Some("0") && reason == CheckReason::FirstConnection {
         tracing::warn!(
             "{server} has no memory limit, so one client can make it grow until it is killed, and \
-             then requests can run a second time: set `maxmemory`. The guide's page on capacity \
-             says how large it should be"
+             then requests can run a second time: set `maxmemory`, with \
+             `maxmemory-policy noeviction`. The guide's page on capacity says how large it should be"
         );
     }
-    if field("aof_enabled").as_deref() == Some("0") && reason == CheckReason::FirstConnection {
-        persistence.is_pending.store(true, Ordering::Relaxed);
-    }
     Ok(role)
+}
+
+/// True if the Redis user may not run `INFO`, or the server does not know this command.
+pub(super) fn hides_info(error: &RedisError) -> bool {
+    matches!(error.code(), Some("NOPERM" | "ERR"))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::{Extension, Json, Router, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, PostgresStore, RedisStore, RuntimeBuilder, Settings, idempotent,
+    Caller, IdempotencyRuntime, PostgresStore, RuntimeBuilder, Settings, idempotent,
 };
 use idempotent_tests::{
     process::{Process, arguments, is_listening},
@@ -79,7 +79,12 @@ pub(super) async fn builder(store: &str) -> RuntimeBuilder {
         let pool = pool.connect(store).await.unwrap();
         builder.store(PostgresStore::new(pool, "shop").await.unwrap())
     } else {
-        builder.store(RedisStore::connect(store, "shop").await.unwrap())
+        builder.store(
+            idempotent_tests::redis::assuming_durable()
+                .connect(store, "shop")
+                .await
+                .unwrap(),
+        )
     }
 }
 

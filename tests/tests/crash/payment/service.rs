@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use axum::{Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, PostgresStore, RedisStore, Settings, Tx, idempotent,
+    BoxError, Caller, IdempotencyRuntime, PostgresStore, Settings, Tx, idempotent,
     workflow::{StepError, Steps, Workflow},
 };
 use idempotent_tests::{
@@ -73,7 +73,12 @@ pub(super) async fn runtime(arguments: &PaymentArguments) -> IdempotencyRuntime 
     let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
     let namespace = &service.namespace;
     let builder = if let Some(redis) = &service.redis {
-        builder.store(RedisStore::connect(redis, namespace).await.unwrap())
+        builder.store(
+            idempotent_tests::redis::assuming_durable()
+                .connect(redis, namespace)
+                .await
+                .unwrap(),
+        )
     } else {
         let pool = PgPoolOptions::new().max_connections(2);
         let pool = pool.connect(&service.database).await.unwrap();

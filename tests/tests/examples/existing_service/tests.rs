@@ -18,7 +18,7 @@ use idempotent_tests::{
     example::is_replay,
     http::{Runs, until},
     process::{Process, arguments, is_listening},
-    redis::RedisServer,
+    redis::{RedisServer, assuming_durable},
     wait::eventually,
 };
 use reqwest::{Client, RequestBuilder};
@@ -80,7 +80,7 @@ async fn listen() -> TcpListener {
 }
 
 async fn store(url: &str) -> RedisStore {
-    RedisStore::connect(url, "tests").await.unwrap()
+    assuming_durable().connect(url, "tests").await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,8 +4,10 @@ mod tests;
 
 use std::time::Duration;
 
-use axum::{BoxError, Router, routing::post};
-use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, idempotent, shutdown_signal};
+use axum::{
+    BoxError, Router, extract::Request, http::StatusCode, middleware::map_request, routing::post,
+};
+use idempotent_runtime::{Caller, IdempotencyRuntime, Subject, idempotent, shutdown_signal};
 use tokio::net::TcpListener;
 
 #[idempotent]
@@ -13,19 +15,28 @@ async fn create_order(item: String) -> String {
     format!("ordered {item}") // .. and the write that must not happen twice
 }
 
+async fn authenticate(mut request: Request) -> Result<Request, StatusCode> {
+    // Verify a real token here. These two stand for the old and the refreshed token of user 7.
+    let user_id = match request.headers().get("Authorization") {
+        Some(token) if token == "Bearer old" || token == "Bearer new" => 7,
+        _ => return Err(StatusCode::UNAUTHORIZED),
+    };
+    request.extensions_mut().insert(Subject::new(user_id));
+    Ok(request)
+}
+
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     // Errors are logged, and say what to do.
     tracing_subscriber::fmt::init();
 
-    // This store keeps the responses in memory, so a restart loses them.
-    let store = MemoryStore::new();
-    // Two clients may send the same key, so tell them apart by their `Authorization` token.
-    let caller = Caller::authorization();
-    let runtime = IdempotencyRuntime::builder(caller).store(store).build()?;
+    // This runtime keeps the responses in memory, so a restart loses them.
+    let runtime = IdempotencyRuntime::in_memory(Caller::subject());
     runtime.install()?;
 
-    let app = Router::new().route("/orders", post(create_order));
+    let app = Router::new()
+        .route("/orders", post(create_order))
+        .route_layer(map_request(authenticate));
     let listener = TcpListener::bind(std::env::var("LISTEN_ADDRESS")?).await?;
 
     // After SIGTERM or Ctrl-C, handlers get 25 seconds to finish and to store their responses.

@@ -25,17 +25,21 @@ fn serve() {
 }
 
 #[tokio::test]
-async fn the_second_curl_gets_a_replay() {
+async fn the_second_curl_gets_a_replay_although_its_token_is_new() {
     let service = sample::start("first_service::tests::serve", &[]).await;
-    for expects_replay in [false, true] {
+    let order = async |token| {
         let request = Client::new()
             .post(format!("{}/orders", service.url()))
-            .header("Authorization", "Bearer demo")
+            .bearer_auth(token)
             .header("Idempotency-Key", r#""order-1""#)
             .body("tea");
-        let response = request.send().await.unwrap();
+        request.send().await.unwrap()
+    };
+    for (token, expects_replay) in [("old", false), ("new", true)] {
+        let response = order(token).await;
         assert_eq!(is_replay(&response), expects_replay);
         assert_eq!(response.text().await.unwrap(), "ordered tea");
     }
+    assert_eq!(order("forged").await.status(), 401);
     service.terminate().await;
 }

@@ -8,7 +8,7 @@ use std::{
 
 use axum::{BoxError, Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, Settings, idempotent,
+    Caller, IdempotencyRuntime, MemoryStore, Settings, idempotent,
     workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
@@ -101,7 +101,9 @@ fn app(bank: SocketAddr) -> Router {
         url: format!("http://{bank}"),
     };
     let without_worker = Settings::default().workflows(|workflows| workflows.worker_concurrency(0));
-    let runtime = IdempotencyRuntime::builder(Caller::shared()).settings(without_worker);
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
+        .settings(without_worker);
     let runtime = runtime.workflow::<Payout>(bank).build().unwrap();
     let app = Router::new().route("/", post(pay_out));
     app.layer(Extension(runtime))

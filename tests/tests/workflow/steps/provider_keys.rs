@@ -2,7 +2,7 @@
 
 use axum::{Router, routing::post};
 use idempotent_runtime::{
-    MemoryStore, RedisStore, idempotent,
+    MemoryStore, idempotent,
     operator::KeyState,
     store::{SqlStore, Store as _},
     testing::LeasedStore,
@@ -10,7 +10,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::{InMemory, keyed, send},
     provider::{DAY, Plan, Provider},
-    redis::RedisServer,
+    redis::{RedisServer, assuming_durable},
     shop::Shop,
 };
 use sqlx::{Postgres, Sqlite};
@@ -64,7 +64,8 @@ async fn two_namespaces_get_different_keys() {
         for mut shop in [
             Shop::on(MemoryStore::with_namespace(&name("memory")).unwrap()),
             Shop::on(
-                RedisStore::connect(&redis.url(), &name("redis"))
+                assuming_durable()
+                    .connect(&redis.url(), &name("redis"))
                     .await
                     .unwrap(),
             ),

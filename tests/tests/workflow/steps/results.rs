@@ -4,7 +4,7 @@ use std::{collections::HashMap, io, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    ErrorKind, RedisStore,
+    ErrorKind,
     once::OnceError,
     operator::Decision,
     workflow::{StepError, StepErrorKind},
@@ -12,7 +12,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     log::Log,
     provider::{DAY, KEYS},
-    redis::RedisServer,
+    redis::{RedisServer, assuming_durable},
     shop::{
         Shop,
         script::{Attempt, Outcome},
@@ -214,7 +214,10 @@ async fn assert_stored_for_35_days(shop: Shop, millis_left: impl AsyncFnOnce() -
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn redis_stores_a_monthly_job_for_its_whole_retention() {
     let server = RedisServer::start();
-    let store = RedisStore::connect(&server.url(), "shop").await.unwrap();
+    let store = assuming_durable()
+        .connect(&server.url(), "shop")
+        .await
+        .unwrap();
     let millis_left = async || {
         let keys = server.cli(&["KEYS", "*"]);
         keys.lines().map(|key| server.cli(&["PTTL", key])).collect()

@@ -221,6 +221,12 @@ async fn a_store_without_journals_is_rejected_at_start_up() {
     );
 }
 
+#[tokio::test]
+async fn a_workflow_needs_a_store_that_the_application_has_chosen() {
+    let builder = IdempotencyRuntime::builder(Caller::shared());
+    assert_rejected(builder.workflow::<Refund>(()), &["add `.store(..)`"]);
+}
+
 #[test]
 fn the_worker_needs_a_tokio_runtime_at_start_up() {
     let builder = || builder().workflow::<Refund>(());

@@ -1,10 +1,10 @@
 //! How many round trips `start`, `wake` and a check need.
 
-use idempotent_runtime::{PostgresStore, RedisStore};
+use idempotent_runtime::PostgresStore;
 use idempotent_tests::{
     postgres::{PostgresDatabase, proxied},
     proxy::Proxy,
-    redis::RedisServer,
+    redis::{RedisServer, assuming_durable},
     shop::{
         Shop,
         pending::{EXPIRY, ship_if_paid, wait_and_ship},
@@ -50,7 +50,7 @@ async fn on_redis_start_needs_one_round_trip_wake_two_and_a_check_five() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.address().parse().unwrap());
     let url = format!("redis://{}", proxy.address());
-    let store = RedisStore::connect(&url, "tests").await.unwrap();
+    let store = assuming_durable().connect(&url, "tests").await.unwrap();
     // A claim that finds a journal is repeated as a script, which also reads the time.
     assert_round_trips(&Shop::on(store), &proxy, 2).await;
 }

@@ -35,11 +35,11 @@ const CLOSE_INTERVAL: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Finds a session of this user that waits for a standby, the disk or the lock of a table. A default
-/// role would hide these sessions.
+/// role would hide these sessions. Amazon Aurora calls the wait for its storage `XactSync`.
 const FIND_STALLED_SESSION: &str = "SET LOCAL ROLE NONE; \
     SELECT 1 FROM pg_stat_activity \
     WHERE usename = session_user AND query_start < now() - interval '500 ms' \
-    AND lower(wait_event) IN ('syncrep', 'walsync', 'walwrite', 'relation') LIMIT 1";
+    AND lower(wait_event) IN ('syncrep', 'walsync', 'walwrite', 'xactsync', 'relation') LIMIT 1";
 
 #[derive(Debug)]
 pub(super) struct SilentConnections {

@@ -1,0 +1,250 @@
+//! A server that is set up to lose data gets no new work, but the work that has begun continues.
+
+use idempotent_runtime::{
+    BoxError, Caller, ErrorKind, IdempotencyRuntime, RedisStore,
+    store::{LockedStore, RedisCache, RedisOptions, Store},
+    workflow::{Steps, Workflow},
+};
+use idempotent_tests::{
+    http::until,
+    log::Log,
+    payments::Payments,
+    redis::{RedisCluster, RedisSentinel, RedisServer},
+    service::{LEASE, Replica, Run, Service},
+    wait::eventually,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::client::{NAMESPACE, store};
+
+const EVICTING: &str = "maxmemory-policy volatile-lru";
+
+fn set_policy(server: &RedisServer, policy: &str) {
+    assert_eq!(
+        server.cli(&["CONFIG", "SET", "maxmemory-policy", policy]),
+        "OK"
+    );
+}
+
+/// A store with the default options.
+async fn strict(server: &RedisServer) -> RedisStore {
+    RedisStore::connect(&server.url(), NAMESPACE).await.unwrap()
+}
+
+async fn order(replica: &Replica, path: &str, key: &str) -> u16 {
+    let reply = replica.spawn_with(path, key, "tea").await.unwrap();
+    reply.status.as_u16()
+}
+
+/// Sends new keys until one of them gets this status.
+async fn until_new_keys_get(status: u16, replica: &Replica) {
+    let mut attempts = 0;
+    eventually("the store has read the settings", async || {
+        attempts += 1;
+        order(replica, "/", &format!("{status}-{attempts}")).await == status
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_server_that_evicts_is_rejected_with_both_cures() {
+    let single = RedisServer::with(&[EVICTING]);
+    let client = redis::Client::open(single.url()).unwrap();
+    let connection = client.get_multiplexed_async_connection().await.unwrap();
+    let sentinel = RedisSentinel::start();
+    set_policy(sentinel.master(), "allkeys-lfu");
+    let cluster = RedisCluster::start();
+    set_policy(cluster.owner("any key"), "volatile-ttl");
+    let durable = RedisOptions::new().assume_durable();
+    for connected in [
+        RedisStore::connect(&single.url(), NAMESPACE).await,
+        durable.connect(&single.url(), NAMESPACE).await,
+        RedisStore::from_connection(connection, NAMESPACE).await,
+        RedisStore::connect_sentinel(sentinel.urls(), sentinel.name(), NAMESPACE).await,
+        RedisStore::connect_cluster(cluster.urls(), NAMESPACE).await,
+    ] {
+        let error = connected.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Store);
+        for cure in ["`maxmemory-policy noeviction`", "allow_eviction()"] {
+            assert!(format!("{error:#}").contains(cure), "{error:#}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_server_without_a_limit_or_with_hidden_settings_is_used() {
+    for line in ["maxmemory 0", "rename-command INFO \"\""] {
+        let server = RedisServer::with(&[EVICTING, "appendonly yes", line]);
+        let payments = Payments::on(strict(&server).await);
+        payments.pay("k").await.assert_fresh(200);
+    }
+}
+
+#[tokio::test]
+async fn the_option_accepts_eviction_and_nothing_else() {
+    let connect = async |server: &RedisServer| {
+        let options = RedisOptions::new().allow_eviction();
+        options.connect(&server.url(), NAMESPACE).await
+    };
+    let server = RedisServer::with(&[EVICTING]);
+    let payments = Payments::on(connect(&server).await.unwrap());
+    payments.send("/plain", "k").await.assert_fresh(200);
+    payments.pay("k").await.assert_fresh(503);
+    let writable_replica = RedisServer::with(&[EVICTING, "replica-read-only no"]);
+    connect(&writable_replica).await.unwrap_err();
+}
+
+async fn only_new_keys_are_rejected_after_a_reconnect(
+    server: &RedisServer,
+    store: impl Store + Clone,
+) {
+    let service = Service::on([store.clone()]);
+    let replica = service.replica();
+    assert_eq!(order(&replica, "/", "finished").await, 201);
+    let replica = replica.next_run(Run::new().waits_at_gate());
+    let running = replica.spawn("/", "tea");
+    until(|| service.runs.count() == 2).await;
+
+    set_policy(server, "volatile-lru");
+    store.probe().await.unwrap();
+    let (log, _guard) = Log::begin();
+    assert_eq!(order(&replica, "/", "new").await, 503);
+    assert_eq!(order(&replica, "/open", "new").await, 503);
+    assert_eq!(log.with("`maxmemory-policy noeviction`").len(), 2);
+    let retry = replica.spawn_with("/", "finished", "tea").await.unwrap();
+    retry.assert_replayed(201);
+
+    // The running request keeps its claim, and stores its record.
+    sleep(LEASE * 4 / 3).await;
+    replica.open_gate();
+    running.await.unwrap().assert_fresh(201);
+    assert_eq!(replica.leases_lost(), [false, false]);
+    service
+        .replica()
+        .send("/", "tea")
+        .await
+        .assert_replayed(201);
+    assert_eq!(service.runs.count(), 2);
+
+    set_policy(server, "noeviction");
+    until_new_keys_get(201, &replica).await;
+}
+
+#[tokio::test]
+async fn a_store_that_finds_the_policy_later_rejects_only_new_keys() {
+    let server = RedisServer::start();
+    only_new_keys_are_rejected_after_a_reconnect(&server, strict(&server).await).await;
+}
+
+#[tokio::test]
+async fn a_cache_that_finds_the_policy_later_rejects_only_new_keys() {
+    let server = RedisServer::start();
+    let store = LockedStore::new(RedisCache::new(strict(&server).await));
+    only_new_keys_are_rejected_after_a_reconnect(&server, store).await;
+}
+
+#[tokio::test]
+async fn a_change_of_the_policy_is_found_without_a_reconnect() {
+    let server = RedisServer::start();
+    let replica = Service::on([strict(&server).await]).replica();
+    set_policy(&server, "allkeys-lru");
+    until_new_keys_get(503, &replica).await;
+}
+
+#[tokio::test]
+async fn a_server_that_was_down_at_the_start_gets_no_key_if_it_evicts() {
+    let mut server = RedisServer::with(&[EVICTING]);
+    server.kill();
+    let service = Service::on([strict(&server).await]);
+    server.restart();
+    service.replica().send("/", "tea").await.assert_fresh(503);
+    assert_eq!(service.runs.count(), 0);
+}
+
+#[tokio::test]
+async fn open_workflows_finish_on_a_server_that_takes_no_new_ones() {
+    for policy in ["noeviction", "volatile-lru"] {
+        let server = RedisServer::start();
+        let earlier = Payments::on(store(&server).await);
+        earlier.leave_open("by-retry").await;
+        let store = strict(&server).await;
+        let by_worker = Payments::on(super::client::store(&server).await);
+        let by_worker = by_worker.leave_open("by-worker").await;
+        set_policy(&server, policy);
+        store.probe().await.unwrap();
+
+        let payments = Payments::on(store.clone());
+        payments.pay("new").await.assert_fresh(503);
+        assert_eq!(payments.calls(), 0);
+        payments.pay("by-retry").await.assert_fresh(200);
+        payments.pay("by-retry").await.assert_replayed(200);
+        Payments::with_worker(store)
+            .wait_until_finished(by_worker)
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn workflows_begin_as_soon_as_the_server_has_an_append_only_file() {
+    let server = RedisServer::start();
+    let payments = Payments::on(strict(&server).await);
+    let (log, _guard) = Log::begin();
+    payments.send("/plain", "k").await.assert_fresh(200);
+    assert_eq!(log.with("appendonly"), [""; 0]);
+    payments.pay("k").await.assert_fresh(503);
+    assert_eq!(payments.calls(), 0);
+    let line = log.with("`appendonly yes`").remove(0);
+    assert!(line.contains("assume_durable()"), "{line}");
+
+    server.cli(&["CONFIG", "SET", "appendonly", "yes"]);
+    eventually("it is paid", async || payments.pay("k").await.status == 200).await;
+    assert_eq!(payments.calls(), 1);
+}
+
+#[derive(Serialize, Deserialize)]
+struct Renewal;
+
+impl Workflow for Renewal {
+    const NAME: &str = "renewal";
+    type State = ();
+    type Response = ();
+
+    async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn without_an_append_only_file_start_accepts_only_an_existing_id() {
+    let server = RedisServer::start();
+    let runtime = |store| {
+        let builder = IdempotencyRuntime::builder(Caller::shared()).store(store);
+        builder.workflow::<Renewal>(()).build().unwrap()
+    };
+    runtime(store(&server).await)
+        .start("old", Renewal)
+        .await
+        .unwrap();
+    let runtime = runtime(strict(&server).await);
+    runtime.start("old", Renewal).await.unwrap();
+    let error = runtime.start("new", Renewal).await.unwrap_err();
+    assert!(
+        format!("{error:#}").contains("`appendonly yes`"),
+        "{error:#}"
+    );
+}
+
+#[tokio::test]
+async fn a_worker_warns_once_although_the_server_was_down_at_the_start() {
+    let (log, _guard) = Log::begin();
+    let mut server = RedisServer::start();
+    server.kill();
+    let _worker = Payments::with_worker(strict(&server).await);
+    until(|| !log.with("cannot list the due journals").is_empty()).await;
+    server.restart();
+    until(|| !log.with("WARN no new workflow can begin").is_empty()).await;
+    // The worker lists the due journals several times meanwhile.
+    sleep(LEASE / 10).await;
+    assert_eq!(log.with("`appendonly yes`").len(), 1);
+}
