@@ -180,15 +180,17 @@ export function operation(name, user, credentials) {
       // An attempt of an earlier page, or of another tab, may have taken effect.
       const stored = tryStorage(load);
       isInDoubt ||= stored?.key !== request.key || stored.isResent;
-      const next = reply ? classify(reply, isInDoubt) : "retry";
+      const isRepeated = reply?.status === previousStatus;
+      const next = reply ? classify(reply, { isInDoubt, isRepeated }) : "retry";
       if (next === "done" || next === "failed") {
         finish(request, next);
         return { state: next, data: dataOf(request), reply };
       }
       if (next === "accepted") return unfinished("accepted", request, reply);
-      if (next === "stop" || (next === "retry-once" && reply?.status === previousStatus)) break;
+      if (next === "stop") break;
 
-      // A 401 is the only one of these responses that proves that the handler has not run.
+      // A 401 adds no doubt, because it normally comes from a login check before the handler. The
+      // module cannot tell if a handler has returned it after a write.
       isInDoubt ||= reply?.status !== 401;
       // A date in `Retry-After` is ignored.
       const seconds = Number(reply?.headers.get("Retry-After"));
@@ -284,24 +286,30 @@ function tryStorage(access) {
 }
 
 /**
- * Decides what follows a response. "retry-once" stops if the next response has the same status.
+ * Decides what follows a response.
  *
  * @param {Reply} reply
- * @param {boolean} isInDoubt Whether another attempt may have taken effect.
- * @returns {"done" | "failed" | "accepted" | "retry" | "retry-once" | "stop"}
+ * @param {object} earlier
+ * @param {boolean} earlier.isInDoubt Whether another attempt may have taken effect.
+ * @param {boolean} earlier.isRepeated Whether the previous response had the same status.
+ * @returns {"done" | "failed" | "accepted" | "retry" | "stop"}
  */
-function classify({ status, headers, body }, isInDoubt) {
+function classify({ status, headers, body }, { isInDoubt, isRepeated }) {
+  const retryOnce = isRepeated ? "stop" : "retry";
   const isSuccess = status >= 200 && status < 300;
   if (headers.has("X-Idempotent-Replay")) return isSuccess ? "done" : "failed";
   if (headers.has("X-Idempotent-Unfinished")) return isSuccess ? "accepted" : "retry";
   // An HTML page may be the maintenance page of a proxy. The server would replay its own page.
-  if (isSuccess) return headers.get("Content-Type")?.includes("html") ? "retry-once" : "done";
+  if (isSuccess && headers.get("Content-Type")?.includes("html")) return retryOnce;
+  // CORS may hide both headers above. So only a replay shows that a 202 is the request's result.
+  if (status === 202) return isRepeated ? "accepted" : "retry";
+  if (isSuccess) return "done";
   // `fetch` gives a redirect the status 0.
   if (status === 0 || body?.retry === "never") return "stop";
   if (body?.retry === "same-key" || headers.has("Retry-After")) return "retry";
   if ([408, 425, 429].includes(status) || status >= 500) return "retry";
   // A login check or a proxy can reject a retry although an earlier attempt has taken effect.
-  return status === 401 || isInDoubt ? "retry-once" : "failed";
+  return status === 401 || isInDoubt ? retryOnce : "failed";
 }
 
 /** @param {Kept} request */

@@ -37,6 +37,8 @@ pub(super) enum Fault {
     /// The shop gets the request, and the browser gets the response after the test has notified
     /// [`Gateway::release`].
     Delay,
+    /// The shop gets the request, and the browser gets the response with the status 202.
+    Accept,
     /// The shop does not get the request, as with all of the following faults.
     Status(u16),
     /// This status, after the test has notified [`Gateway::release`].
@@ -88,10 +90,16 @@ pub(super) struct Gateway {
 impl Gateway {
     /// Serves a further origin, and returns its URL. Its CORS headers are those of the guide.
     pub(super) async fn listen(self: &Arc<Self>) -> String {
+        self.listen_exposing(&[REPLAY, UNFINISHED, header::RETRY_AFTER])
+            .await
+    }
+
+    /// Like `listen`, but a page on another origin can read only these headers of a response.
+    pub(super) async fn listen_exposing(self: &Arc<Self>, exposed: &[HeaderName]) -> String {
         let cors = CorsLayer::new()
             .allow_origin(Any)
             .allow_headers([header::AUTHORIZATION, header::CONTENT_TYPE, KEY])
-            .expose_headers([REPLAY, UNFINISHED, header::RETRY_AFTER]);
+            .expose_headers(exposed.to_vec());
         let app = Router::new()
             .route("/no-content", get(StatusCode::NO_CONTENT))
             .fallback(handle)
@@ -186,6 +194,7 @@ async fn handle(
             gateway.release.notified().await;
             response
         }
+        Some(Fault::Accept) => (StatusCode::ACCEPTED, forward().await).into_response(),
         Some(Fault::Status(number)) => status(number).into_response(),
         Some(Fault::Hold(number)) => {
             gateway.release.notified().await;
