@@ -8,6 +8,8 @@ use std::{
     iter::successors,
 };
 
+use crate::redaction::{is_known_serde_message, redact};
+
 /// An error during setup, in a method of the [runtime](crate::IdempotencyRuntime) or of the
 /// [operator API](crate::operator), or in a request that the `client` module cannot send.
 ///
@@ -49,8 +51,8 @@ pub enum ErrorKind {
     StillRunning,
     /// The server in [`serve`](crate::IdempotencyRuntime::serve) has failed. The source is its error.
     Server,
-    /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body
-    /// is a stream that can be sent only once.
+    /// A request cannot be sent or stored by the module `client`: its key is malformed, its body
+    /// is a stream that can be sent only once, or it has a header that an intent would drop.
     Request,
     /// The `client` module cannot connect, but an earlier call with the same request may have taken
     /// effect. The source is the connection error.
@@ -58,6 +60,10 @@ pub enum ErrorKind {
     /// If an attempt of the current call has timed out, the client returns that timeout instead of
     /// this kind of error. The request may have taken effect in that case too.
     EarlierCallInDoubt,
+    /// The `client` module has not sent an intent, because it is older than its `max_age`. The
+    /// server may have forgotten the key, and would then do the work again. An earlier call may have
+    /// taken effect, so ask the service for the result.
+    IntentTooOld,
     /// An id, version, cursor, input or message is malformed, or an operator's decision does not
     /// apply to the current state of its request or workflow.
     InvalidArgument,
@@ -132,10 +138,10 @@ impl From<StoreError> for Error {
     }
 }
 
-pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let literal = panic.downcast_ref::<&str>().copied();
     let message = literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    message.unwrap_or("a panic without a message")
+    redact(message.unwrap_or("a panic without a message"))
 }
 
 /// Why a [`Store`](crate::store::Store) could not execute a command.
@@ -336,7 +342,7 @@ impl<T: fmt::Display> fmt::Display for OneLine<T> {
     }
 }
 
-/// The message of `error`, followed by those of its sources.
+/// The message of `error`, followed by those of its sources, without their secrets.
 pub(crate) fn with_sources(error: &(dyn StdError + 'static)) -> String {
     join_messages(successors(Some(error), |&error| {
         match error.downcast_ref::<StoreError>() {
@@ -359,15 +365,25 @@ pub(crate) fn describe_json_error(error: &serde_json::Error) -> String {
     format!("unexpected type or value at line {line} column {column}")
 }
 
-/// Joins the messages of an error and its sources. Many errors already contain the message of their
-/// source, which is then not repeated.
-pub(crate) fn join_messages(chain: impl Iterator<Item = impl fmt::Display>) -> String {
-    chain.fold(String::new(), |joined, error| {
+/// Joins the messages of an error and its sources, and [removes their secrets](redact). Many errors
+/// already contain the message of their source, which is then not repeated.
+#[expect(single_use_lifetimes, reason = "`impl Trait` cannot elide it")]
+pub(crate) fn join_messages<'a>(
+    chain: impl Iterator<Item = &'a (dyn StdError + 'static)>,
+) -> String {
+    let joined = chain.fold(String::new(), |joined, error| {
         let message = error.to_string();
-        match joined.as_str() {
-            "" => message,
+        let joined = match joined.as_str() {
+            "" => message.clone(),
             _ if joined.contains(&message) => joined,
             _ => format!("{joined}: {message}"),
+        };
+        match error.downcast_ref() {
+            Some(error) if !is_known_serde_message(&message) => {
+                joined.replace(&message, &describe_json_error(error))
+            }
+            _ => joined,
         }
-    })
+    });
+    redact(&joined)
 }

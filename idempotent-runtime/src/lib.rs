@@ -267,6 +267,7 @@ mod tls;
 ))]
 mod server_url;
 mod error;
+mod redaction;
 mod detached;
 mod clock;
 mod random;

@@ -6,6 +6,7 @@ use sqlx::error::DatabaseError;
 
 use crate::{
     error::{OneLine, join_messages},
+    redaction::redact,
     store::sql::SqlErrorKind,
 };
 
@@ -19,6 +20,8 @@ pub type Outcome = Result<(), Failure>;
 ///
 /// The reason is stored with the message, so it names all causes. Code can inspect the original
 /// error with [`source`](Self::source). Two failures are equal if their kinds and reasons are.
+/// Wherever the library logs or stores a reason, it first
+/// [removes the secrets that it can recognize](crate::guide::workflow_reference#secrets-in-errors).
 ///
 /// The operator `?` turns any error into a `Failure`: an [`Outage`](Self::Outage) if a
 /// `sqlx::Error` says that the database could not be reached, [`Temporary`](Self::Temporary)
@@ -36,7 +39,7 @@ pub type Outcome = Result<(), Failure>;
 /// }
 /// assert!(matches!(check("tea"), Err(Failure::Temporary { .. })));
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub enum Failure {
     /// A retry cannot help. The message becomes a dead letter.
@@ -150,13 +153,29 @@ impl Failure {
     pub(super) fn short_reason(&self) -> String {
         // RabbitMQ limits the total size of the headers of a message. PostgreSQL cannot store the
         // character NUL in a string.
-        self.reason().replace('\0', "").chars().take(1000).collect()
+        let reason = redact(&self.reason().replace('\0', ""));
+        reason.chars().take(1000).collect()
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        OneLine(self.reason()).fmt(f)
+        OneLine(redact(self.reason())).fmt(f)
+    }
+}
+
+impl fmt::Debug for Failure {
+    /// Shows the source as text, because its own `Debug` output can contain secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self {
+            Self::Permanent { .. } => "Permanent",
+            Self::Temporary { .. } => "Temporary",
+            Self::Outage { .. } => "Outage",
+        };
+        f.debug_struct(kind)
+            .field("reason", &redact(self.reason()))
+            .field("source", &self.source().map(describe))
+            .finish()
     }
 }
 

@@ -1,10 +1,12 @@
 //! Why a step has no result, and why an attempt has no response.
 
+use std::fmt;
+
 use axum::BoxError;
 
 use crate::{
     engine::Rejection,
-    error::OneLine,
+    error::{OneLine, with_sources},
     journal::{FailureReport, ParkReason},
 };
 
@@ -13,7 +15,7 @@ use crate::{
 /// This error never proves that the step had no effect, so do not refund or fall back to another
 /// provider because of it. To handle errors that do prove this, use
 /// [`Call::no_effect_if`](super::Call::no_effect_if).
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[error("the step `{}` {}", .step.escape_debug(), OneLine(.message))]
 pub struct StepError {
     pub(super) kind: StepErrorKind,
@@ -73,6 +75,19 @@ impl StepError {
     #[must_use]
     pub fn step(&self) -> &str {
         &self.step
+    }
+}
+
+impl fmt::Debug for StepError {
+    /// Shows the source as text, because its own `Debug` output can contain secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let source = self.source.as_ref().map(|source| with_sources(&**source));
+        f.debug_struct("StepError")
+            .field("kind", &self.kind)
+            .field("step", &self.step)
+            .field("message", &self.message)
+            .field("source", &source)
+            .finish()
     }
 }
 

@@ -27,6 +27,10 @@ pub(crate) const UNCANCELLABLE: &str = "uncancellable";
 /// The charge is idempotent by itself.
 pub(crate) const REPEATABLE: &str = "repeatable";
 
+/// The error of the charge has a URL with [`TOKEN`].
+pub(crate) const LEAKING: &str = "leaking";
+pub(crate) const TOKEN: &str = "s3cr3t";
+
 /// Only the input has this value.
 pub(crate) const CARD: &str = "tok_visa";
 
@@ -94,6 +98,9 @@ impl Workflow for Payment {
         let charge = async |_| {
             if customer == SLOW {
                 sleep(Duration::from_secs(1)).await;
+            }
+            if customer == LEAKING {
+                return Err(format!("503 for url (https://bank.example/?token={TOKEN})"));
             }
             Err::<String, _>(format!("no answer for {customer}"))
         };

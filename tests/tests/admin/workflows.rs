@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::{advance, sleep};
 
 use crate::{
-    payment::{CARD, ENDLESS, KEYLESS, REFUSED, SLOW, UNRESERVED},
+    payment::{CARD, ENDLESS, KEYLESS, LEAKING, REFUSED, SLOW, TOKEN, UNRESERVED},
     site::{FORM, Site, assert_shows, json_of},
 };
 
@@ -289,4 +289,12 @@ pub(crate) async fn a_parked_workflow_that_is_paused_counts_only_as_paused(servi
             "{state}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_page_of_a_workflow_shows_the_host_of_a_failed_call_but_not_its_token() {
+    let site = Site::new();
+    let page = site.get(&site.fail_payment(LEAKING).await.page()).await;
+    assert_shows(&page, 200, &["503 for url", "bank.example"]);
+    assert!(!page.text().contains(TOKEN));
 }

@@ -6,10 +6,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use idempotent_runtime::{
     Tx,
     messages::{
-        Consumer, Delivery, Event, Failure, InProcessBus, Inbox, Message, MessageBusSettings,
+        Consumer, Delivery, Event, FailedEventFilter, Failure, InProcessBus, Inbox, Message,
+        MessageBusSettings, Relay,
     },
 };
-use idempotent_tests::postgres::proxied;
+use idempotent_tests::{log::Log, postgres::proxied, wait::eventually};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use serde::{Deserialize, Serialize};
 use sqlx::{Pool, Postgres, SqlitePool};
@@ -19,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    message_service::{MessageService, OrderPlaced, TestDatabase, order},
+    message_service::{MessageService, OrderPlaced, TestDatabase, order, start},
     on_both,
 };
 
@@ -28,6 +29,7 @@ on_both! {
     a_failure_says_whether_a_retry_can_help
     a_handler_that_takes_too_long_has_failed
     a_consumer_forgets_old_messages
+    a_dead_letter_has_no_secret_of_a_url
 }
 
 #[derive(Serialize, Deserialize)]
@@ -364,4 +366,33 @@ fn the_outcomes_of_messages_are_counted() {
     ] {
         assert_eq!(seen.get(name), Some(&DebugValue::Counter(count)), "{name}");
     }
+}
+
+async fn a_dead_letter_has_no_secret_of_a_url<DB: TestDatabase>(service: MessageService<DB>) {
+    let (log, _guard) = Log::begin();
+    let consumer = Consumer::new(service.inbox().await, MessageBusSettings::default()).unwrap();
+    let consumer = consumer.on(async |_: Delivery<OrderPlaced>, _| {
+        Err(Failure::permanent(
+            "404 for url (https://mail.example/s3cr3t)",
+        ))
+    });
+    let bus = InProcessBus::new().try_subscribe(consumer).unwrap();
+    service
+        .enqueue([Message::from_event(&order("tea")).unwrap()])
+        .await;
+    let relay = start(Relay::new(&service.outbox, bus));
+    let is_logged = async || !log.with("is now a dead letter").is_empty();
+    eventually("the event is a dead letter", is_logged).await;
+    relay.stop().await;
+
+    let failed = service
+        .outbox
+        .failed_events(&FailedEventFilter::new())
+        .await;
+    let reason = &failed.unwrap().events[0].last_error;
+    assert!(
+        reason.ends_with("404 for url (https://mail.example)"),
+        "{reason}"
+    );
+    assert_eq!(log.with("s3cr3t"), [""; 0]);
 }
