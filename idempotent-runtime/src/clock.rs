@@ -67,8 +67,8 @@ pub(crate) fn unix_millis() -> UnixMillis {
     reason = "compares the clock of Tokio with the real one"
 )]
 #[cfg_attr(
-    not(any(feature = "operator", test)),
-    expect(dead_code, reason = "operators")
+    not(any(feature = "client", feature = "operator", test)),
+    expect(dead_code, reason = "intents and operators")
 )]
 pub(crate) fn pausable_unix_millis() -> UnixMillis {
     // Adding the skipped time to the real one would let a paused clock go back now and then, because

@@ -266,6 +266,12 @@ mod tls;
     feature = "redis"
 ))]
 mod server_url;
+#[cfg(any(feature = "client", feature = "messages", feature = "workflow"))]
+#[cfg_attr(
+    not(all(feature = "client", feature = "messages", feature = "workflow")),
+    expect(dead_code, reason = "each of these features uses one part")
+)]
+mod task_context;
 mod error;
 mod redaction;
 mod detached;

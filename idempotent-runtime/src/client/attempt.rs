@@ -18,8 +18,7 @@ use reqwest_middleware::Error;
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use crate::clock;
-use crate::protocol::UNFINISHED_HEADER;
+use crate::{clock, error::join_messages, protocol::UNFINISHED_HEADER};
 
 /// The header that marks a replay, unless [`Retry::replay_header`](super::Retry::replay_header)
 /// names another one.
@@ -60,7 +59,10 @@ pub(super) struct HttpAttempt {
 /// What the client knows before it sends an attempt.
 pub(super) struct AttemptContext<'a> {
     pub(super) replay_header: &'a HeaderName,
+    pub(super) url: &'a Url,
     pub(super) has_key: bool,
+    /// True if the request has a key, and an earlier attempt of this call may have taken effect.
+    pub(super) is_in_doubt: bool,
     /// True if the server may still work on an earlier attempt.
     pub(super) is_server_busy: bool,
 }
@@ -76,6 +78,12 @@ pub(super) enum RetryDecision {
     Blocked,
     /// The same request may succeed later.
     Retry,
+    /// A 4xx after an attempt that may have taken effect. It may come from a proxy, so it says
+    /// nothing about that attempt. One more attempt can still get a replay.
+    RetryOnce,
+    /// A redirect has led to an HTML page, which can be a login form or a confirmation. After a
+    /// confirmation that the server has not stored, a retry would do the work again.
+    Redirected,
 }
 
 impl HttpAttempt {
@@ -121,6 +129,13 @@ impl HttpAttempt {
             Err(error) if error.is_builder() => error.url() != Some(request_url),
             Err(error) => !error.is_connect(),
         }
+    }
+
+    /// True if the response comes from another URL. Whatever its status, the server that has sent
+    /// the redirect may have done the work.
+    pub(super) fn is_redirected(&self, request_url: &Url) -> bool {
+        let response = self.result.as_ref();
+        response.is_ok_and(|response| is_other_url(response.url(), request_url))
     }
 
     /// True if a server may still work on this attempt.
@@ -246,7 +261,9 @@ impl History {
         }
         let only_attempt = AttemptContext {
             replay_header: &REPLAY_HEADER,
+            url: response.url(),
             has_key: false,
+            is_in_doubt: false,
             is_server_busy: false,
         };
         Self {
@@ -274,10 +291,14 @@ pub trait ResponseExt: Sealed {
     /// it got a final response, or somebody must first resolve an unfinished request or change the
     /// credentials, the URL or the service: see the [table](crate::client#what-is-retried).
     ///
-    /// The client cannot tell whether the service or a proxy has answered. So a proxy's 404 counts
-    /// as final too, although a later retry may reach the service. Delete an
-    /// [`Intent`](super::Intent) only after a final response. If that response is an error, first
-    /// check that it comes from the service.
+    /// Also false if the response leaves the outcome open: after a
+    /// [redirect to an HTML page](crate::client#redirects), or for a
+    /// [4xx after an attempt in doubt](crate::client#a-4xx-after-an-attempt-in-doubt).
+    ///
+    /// The client cannot tell whether the service or a proxy has answered. So a proxy's 404 for the
+    /// first attempt of a call counts as final, although an earlier call may have taken effect, and
+    /// a later one may reach the service. Delete an [`Intent`](super::Intent) only after a final
+    /// response. If that response is an error, first check that it comes from the service.
     fn is_final(&self) -> bool;
 
     /// How many times the request was sent.
@@ -315,6 +336,36 @@ fn decide(
         // Every further attempt would get the same recorded response, even if it is a 503.
         return RetryDecision::Final;
     }
+    let decision = decide_by_status(response, problem, context);
+    let is_page = ["text/html", "application/xhtml+xml"]
+        .iter()
+        .any(|media_type| has_media_type(response, media_type));
+    let is_redirected = match decision {
+        // A later middleware may have added a signature to the query. The error page of a gateway
+        // must be retried in that case too.
+        RetryDecision::Retry => is_other_path(response.url(), context.url),
+        _ => is_other_url(response.url(), context.url),
+    };
+    if context.has_key && is_page && is_redirected {
+        return RetryDecision::Redirected;
+    }
+    decision
+}
+
+/// Ignores the fragment and the login, which `reqwest` removes from the URL of a response.
+fn is_other_url(url: &Url, other: &Url) -> bool {
+    is_other_path(url, other) || url.query() != other.query()
+}
+
+fn is_other_path(url: &Url, other: &Url) -> bool {
+    url.origin() != other.origin() || url.path() != other.path()
+}
+
+fn decide_by_status(
+    response: &Response,
+    problem: Option<&Problem>,
+    context: &AttemptContext<'_>,
+) -> RetryDecision {
     let retry = problem.and_then(|problem| problem.retry.as_deref());
     match (
         problem.map(|problem| &*problem.name),
@@ -326,9 +377,12 @@ fn decide(
         }
         // An unfinished request with a different payload holds the key.
         (Some("key-reused"), _) if retry == Some("same-key") => RetryDecision::Blocked,
-        // The server asks for a new key, but the client never changes a key by itself.
-        _ if matches!(retry, Some("never" | "new-key")) => RetryDecision::Final,
+        _ if retry == Some("never") => RetryDecision::Final,
         (Some("response-unavailable"), _) => RetryDecision::Final,
+        // The key has not arrived intact this time, but it may have in an earlier attempt.
+        _ if retry == Some("new-key") && context.is_in_doubt => RetryDecision::RetryOnce,
+        // The server asks for a new key, but the client never changes a key by itself.
+        _ if retry == Some("new-key") => RetryDecision::Final,
         (Some("caller-unidentified" | "misconfigured"), _)
         | (_, 301 | 302 | 307 | 308 | 401 | 407) => RetryDecision::Blocked,
         (Some("in-flight"), _) | (_, 408 | 425 | 429 | 500..=599) => RetryDecision::Retry,
@@ -342,6 +396,9 @@ fn decide(
         }
         // A workflow waits, or the outcome of the handler is unknown.
         _ if response.headers().contains_key(UNFINISHED_HEADER) => RetryDecision::Blocked,
+        // This can be a real conflict, or an earlier attempt that is still running.
+        (_, 409) if context.is_in_doubt => RetryDecision::Blocked,
+        (_, 400..=499) if context.is_in_doubt => RetryDecision::RetryOnce,
         _ => RetryDecision::Final,
     }
 }
@@ -368,15 +425,11 @@ fn is_domain_name(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(|label| matches!(label.len(), 1..=63))
 }
 
-/// The texts of the causes of an error. Errors of `reqwest` are left out, because they show the
-/// URL, which may contain secrets.
+/// The texts of the causes of an error. Errors of `reqwest` are left out, because the host in their
+/// text could be mistaken for one of the `PERMANENT_ERRORS`.
 fn causes(error: &Error) -> String {
     let causes = successors(error.source(), |&cause| cause.source());
-    let causes = causes.filter(|cause| !cause.is::<reqwest::Error>());
-    causes
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join(": ")
+    join_messages(causes.filter(|cause| !cause.is::<reqwest::Error>()))
 }
 
 /// Reads a short body to its end, so that the client can still retry if the connection breaks

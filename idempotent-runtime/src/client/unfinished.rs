@@ -1,6 +1,9 @@
 //! Remembers a request, in case a middleware before `Retry` sends it again.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use axum::http::{Extensions, Method};
 use parking_lot::Mutex;
@@ -26,6 +29,16 @@ impl EarlierAttempts {
     }
 }
 
+/// An extension, by which an [`Intent`](super::Intent) tells `Retry` what its request doesn't show.
+#[derive(Clone)]
+pub(super) struct IntentCall {
+    pub(super) earlier: Arc<Mutex<EarlierAttempts>>,
+    /// No attempt may begin after this time.
+    pub(super) expires_at: Option<Instant>,
+    /// True if the key is random, and the intent has not been read from storage.
+    pub(super) has_new_key: bool,
+}
+
 /// What must be equal if a request is sent again. Its headers may differ, such as a new token.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct RequestId {
@@ -40,6 +53,9 @@ pub(super) struct Unfinished {
     /// Used unless the caller has chosen a key.
     pub(super) random_key: IdempotencyKey,
     pub(super) earlier: Arc<Mutex<EarlierAttempts>>,
+    /// True if an attempt of this call may have taken effect. Unlike `earlier`, this doesn't
+    /// include the earlier calls of an intent, or a rejection could never become final.
+    pub(super) is_call_in_doubt: Arc<AtomicBool>,
 }
 
 /// An extension, which all requests of one call share, also a request that refreshes a token.
@@ -58,11 +74,13 @@ impl RequestId {
 
     /// Returns what is known about this request, and remembers it if it is new.
     pub(super) fn begin(&self, extensions: &mut Extensions) -> Unfinished {
-        let of_intent = extensions.get::<Arc<Mutex<EarlierAttempts>>>().cloned();
+        let intent = extensions.get::<IntentCall>();
+        let of_intent = intent.map(|intent| Arc::clone(&intent.earlier));
         let UnfinishedRequests(requests) = extensions.get_or_insert_default();
         let request = requests.entry(self.clone()).or_insert_with(|| Unfinished {
             random_key: IdempotencyKey::unique(),
             earlier: of_intent.unwrap_or_default(),
+            is_call_in_doubt: Arc::default(),
         });
         request.clone()
     }

@@ -20,6 +20,7 @@ use crate::{
     error::{Error, ErrorKind, describe_json_error},
     settings::MessageBusSettings,
     store::SqlDatabase,
+    task_context::TaskContext,
     telemetry::{metrics, spans::OutcomeSpan},
     transaction::Tx,
 };
@@ -116,9 +117,8 @@ enum Handled {
 pub struct Delivery<E> {
     /// The event.
     pub event: E,
-    /// The message of the event. Its id stays the same if the message is redelivered. So use
-    /// the id as the idempotency key if you call another service. The client middleware `Retry`
-    /// does not do this by itself: it would choose a new key for each delivery.
+    /// The message of the event. Its id stays the same if the message is redelivered. So if you
+    /// call another service, build the idempotency key from a prefix and this id.
     pub message: Message,
 }
 
@@ -270,14 +270,16 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let (message, call) = handler(message)?;
         let limit = self.settings.handler_timeout;
         let mut has_begun = false;
-        let run = async |tx| {
-            has_begun = true;
-            timeout(limit, call(tx)).await.unwrap_or_else(|_| {
+        let run =
+            async |tx| {
+                has_begun = true;
+                let context = TaskContext::Consumer(self.inbox.consumer.clone());
+                timeout(limit, context.scope(call(tx))).await.unwrap_or_else(|_| {
                 Err(Failure::temporary(format!(
                     "the handler has taken longer than `handler_timeout`, which is {limit:?}"
                 )))
             })
-        };
+            };
         match self.inbox.process(&message, run).await {
             Err(Failure::Outage { reason, source })
                 if has_begun && self.is_last_outage(&message.id) =>

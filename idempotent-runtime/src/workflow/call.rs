@@ -6,7 +6,6 @@ use axum::BoxError;
 use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout_at;
-use tracing::Instrument as _;
 
 use super::{
     Steps,
@@ -257,7 +256,7 @@ impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, 
 
         step.notify(Point::BeforeEffect);
         let key = provider_key(&step);
-        let call = async { (self.send)(key).await }.instrument(step.span.handle());
+        let call = step.scope(async { (self.send)(key).await });
         let Some(answer) = poll_until(deadline, call).await else {
             let message = "took longer than `call_timeout`, and may have taken effect";
             return Err(step.error(StepErrorKind::Timeout, message));

@@ -4,6 +4,7 @@ use std::any::type_name;
 
 use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
+use tracing::Instrument as _;
 
 use super::{
     Steps,
@@ -17,6 +18,7 @@ use crate::{
     journal::{Journal, Step, StepKind, StepState},
     key::json_digest,
     store::{self, StoreError, StoreErrorKind, Swap},
+    task_context::TaskContext,
     telemetry::spans::OutcomeSpan,
 };
 
@@ -148,6 +150,12 @@ impl<'a> CurrentStep<'a> {
             kind,
             &format!("did not run, because the journal is full: raise `{limit}`"),
         ))
+    }
+
+    /// Runs the application's code for this step in its span, and lets the client know about it.
+    pub(super) fn scope<F: Future>(&self, code: F) -> impl Future<Output = F::Output> + use<F> {
+        let context = TaskContext::Step(self.step.name.clone());
+        context.scope(code).instrument(self.span.handle())
     }
 
     pub(super) fn is_journal_stored(&self) -> bool {

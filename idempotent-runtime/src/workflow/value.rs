@@ -2,7 +2,6 @@
 
 use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
-use tracing::Instrument as _;
 
 use super::{
     Steps,
@@ -52,8 +51,7 @@ impl Steps {
             if step.is_replay {
                 return step.end_with_result();
             }
-            let span = step.span.handle();
-            let value = span.in_scope(read).instrument(span).await;
+            let value = step.scope(async { read().await }).await;
             value
                 .map_err(|error| step.failed(error))
                 .and_then(|value| step.set_result(&value))?;

@@ -11,7 +11,6 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
-use tracing::Instrument as _;
 
 use super::{
     PendingWait, Steps,
@@ -168,7 +167,7 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
 
         step.notify(Point::BeforeEffect);
         let limit = step.steps.request.engine.settings.workflows.call_timeout;
-        let check = async { (self.check)(moment).await }.instrument(step.span.handle());
+        let check = step.scope(async { (self.check)(moment).await });
         match timeout(limit, check).await {
             Ok(Ok(Some(result))) => step.set_result(&result)?,
             Ok(Ok(None)) => {

@@ -1,5 +1,6 @@
 //! If an attempt may have taken effect, the result of a call does not say that nothing has happened.
 
+use axum::http::Extensions;
 use idempotent_runtime::{
     ErrorKind,
     client::{ClientExt as _, Intent, ResponseExt as _},
@@ -9,7 +10,7 @@ use reqwest_middleware::{Error, Result};
 
 use crate::{
     client, millis, quick,
-    server::{Act, Server, problem, status},
+    server::{Act, Server, problem, status, with},
     stored_and_read,
 };
 
@@ -99,6 +100,84 @@ async fn the_doubt_of_an_earlier_call_is_no_connection_error() {
 async fn an_earlier_process_may_have_sent_a_stored_intent() {
     let server = Server::stopping_after(&[]).await;
     let intent = stored_and_read(&intent(&server));
+    let sent = client(quick().attempts(1)).send(&intent).await;
+    assert_earlier_call_in_doubt(&sent.unwrap_err());
+}
+
+#[tokio::test]
+async fn a_4xx_after_an_attempt_in_doubt_is_retried_once_and_does_not_replace_the_doubt() {
+    let header = "content-type: application/problem+json".to_owned();
+    let no_key = Act::Answer(400, header, r#"{"type":"x","retry":"new-key"}"#.to_owned());
+    for rejection in [status(404), status(400), status(403), no_key] {
+        let server = Server::new([status(504), rejection.clone()]).await;
+        let response = client(quick()).post(server.url()).send().await.unwrap();
+        assert_eq!((response.status().as_u16(), response.attempts()), (504, 3));
+        assert!(!response.is_final(), "{rejection:?}");
+
+        server.follow([Act::Close, rejection]);
+        let error = client(quick()).post(server.url()).send().await.unwrap_err();
+        assert!(!error.is_connect(), "{error:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_replay_ends_the_doubt_even_if_it_is_a_4xx() {
+    let replay = |status| with(status, "x-idempotent-replay: true");
+    for (script, expected) in [
+        (vec![status(504), replay(402)], (402, 2)),
+        (vec![status(504), status(402), replay(402)], (402, 3)),
+        (vec![status(504), status(404), replay(201)], (201, 3)),
+    ] {
+        let server = Server::new(script).await;
+        let response = client(quick()).post(server.url()).send().await.unwrap();
+        assert_eq!((response.status().as_u16(), response.attempts()), expected);
+        assert!(response.is_final(), "{expected:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_4xx_is_final_if_no_attempt_can_have_taken_effect() {
+    let server = Server::new([429, 404].map(status)).await;
+    let post = client(quick()).post(server.url()).send().await.unwrap();
+    server.follow([504, 404].map(status));
+    let get = client(quick()).get(server.url()).send().await.unwrap();
+    for response in [post, get] {
+        assert_eq!((response.status().as_u16(), response.attempts()), (404, 2));
+        assert!(response.is_final());
+    }
+}
+
+/// Sends the request twice with the same extensions, as a middleware before `Retry` does.
+#[tokio::test]
+async fn a_401_reaches_a_middleware_that_refreshes_tokens_and_the_doubt_outlasts_the_refresh() {
+    let server = Server::new([504, 401, 404].map(status)).await;
+    let (client, mut extensions) = (client(quick()), Extensions::new());
+    for expected in [401, 404] {
+        let request = client.post(server.url()).build().unwrap();
+        let response = client.execute_with_extensions(request, &mut extensions);
+        let response = response.await.unwrap();
+        assert_eq!(response.status(), expected);
+        assert!(!response.is_final(), "{expected}");
+    }
+}
+
+#[tokio::test]
+async fn a_declined_intent_becomes_final_in_the_next_call() {
+    let server = Server::new([504, 402].map(status)).await;
+    let (client, intent) = (client(quick()), intent(&server));
+    assert!(!client.send(&intent).await.unwrap().is_final());
+    for again in [stored_and_read(&intent), intent] {
+        let response = client.send(&again).await.unwrap();
+        assert_eq!((response.status().as_u16(), response.attempts()), (402, 1));
+        assert!(response.is_final());
+    }
+}
+
+#[tokio::test]
+async fn giving_an_intent_its_own_key_again_keeps_the_doubt() {
+    let server = Server::stopping_after(&[]).await;
+    let intent = stored_and_read(&intent(&server));
+    let intent = intent.clone().keyed(intent.key().clone());
     let sent = client(quick().attempts(1)).send(&intent).await;
     assert_earlier_call_in_doubt(&sent.unwrap_err());
 }

@@ -2,11 +2,13 @@
 //! the attribute.
 #![expect(
     clippy::indexing_slicing,
+    clippy::panic,
     clippy::unwrap_used,
     reason = "a test fails by panicking"
 )]
 
 mod server;
+mod consumer;
 mod key;
 mod body;
 mod outcome;
@@ -14,16 +16,24 @@ mod outcome;
 mod permanent;
 mod limit;
 mod doubt;
+mod redirect;
 mod backoff;
 mod log;
+mod secrets;
 mod handler;
 mod intent;
+#[cfg(feature = "servers")]
+mod intent_table;
 mod workflow;
+mod step;
 
 use std::time::Duration;
 
 use idempotent_runtime::client::{Intent, Retry};
 use reqwest_middleware::{ClientBuilder, ClientWithMiddleware};
+use tokio::time;
+
+const DAY: Duration = Duration::from_hours(24);
 
 fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
@@ -41,6 +51,13 @@ fn client(retry: Retry) -> ClientWithMiddleware {
     // The servers of the tests cannot be reached through a proxy that this machine may use.
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     ClientBuilder::new(http).with(retry).build()
+}
+
+/// Moves the clock forward. It keeps running afterwards, because the tests use sockets.
+async fn skip(duration: Duration) {
+    time::pause();
+    time::advance(duration).await;
+    time::resume();
 }
 
 /// Returns the intent as the next process reads it.

@@ -63,7 +63,7 @@ async fn a_plain_409_is_retried_while_the_server_may_work_on_a_lost_attempt() {
     server.follow([status(503), status(409)]);
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (409, 2));
-    assert!(response.is_final());
+    assert!(!response.is_final(), "the first attempt is in doubt");
 }
 
 #[tokio::test]
@@ -302,7 +302,7 @@ impl Middleware for ConflictAfterTimeout {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plain_409_is_final_once_a_lost_attempt_has_had_its_time() {
+async fn a_plain_409_is_returned_once_a_lost_attempt_has_had_its_time() {
     let client = ClientBuilder::new(Client::new())
         .with(quick().timeout(millis(100)))
         .with(ConflictAfterTimeout::default())
@@ -310,7 +310,7 @@ async fn a_plain_409_is_final_once_a_lost_attempt_has_had_its_time() {
     let start = Instant::now();
     let response = client.post("http://localhost/").send().await.unwrap();
     assert_eq!(response.status(), 409);
-    assert!(response.is_final() && response.attempts() > 2);
+    assert!(!response.is_final() && response.attempts() > 2);
     // A backoff takes up to 10 ms.
     assert!((millis(100)..=millis(110)).contains(&start.elapsed()));
 }

@@ -34,6 +34,12 @@ pub(crate) fn with(status: u16, header: impl Into<String>) -> Act {
     Act::Answer(status, header.into(), String::new())
 }
 
+/// An answer with an HTML page.
+pub(crate) fn html(status: u16) -> Act {
+    let header = "content-type: text/html; charset=utf-8";
+    Act::Answer(status, header.to_owned(), "<p>Welcome</p>".to_owned())
+}
+
 /// An answer with a problem of this type.
 pub(crate) fn problem(status: u16, kind: &str) -> Act {
     let body = format!(r#"{{"type":"{kind}","title":".."}}"#);
