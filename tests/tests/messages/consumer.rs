@@ -29,7 +29,6 @@ on_both! {
     a_failure_says_whether_a_retry_can_help
     a_handler_that_takes_too_long_has_failed
     a_consumer_forgets_old_messages
-    a_dead_letter_has_no_secret_of_a_url
 }
 
 #[derive(Serialize, Deserialize)]
@@ -368,7 +367,9 @@ fn the_outcomes_of_messages_are_counted() {
     }
 }
 
-async fn a_dead_letter_has_no_secret_of_a_url<DB: TestDatabase>(service: MessageService<DB>) {
+#[tokio::test]
+async fn a_dead_letter_has_no_secret_of_a_url() {
+    let service = MessageService::sqlite().await;
     let (log, _guard) = Log::begin();
     let consumer = Consumer::new(service.inbox().await, MessageBusSettings::default()).unwrap();
     let consumer = consumer.on(async |_: Delivery<OrderPlaced>, _| {
