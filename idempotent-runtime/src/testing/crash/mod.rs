@@ -283,7 +283,7 @@ async fn run_all<W: Workflow, S: Store>(
             Ok(response) => AssertUnwindSafe(async { check(&state, response).await })
                 .catch_unwind()
                 .await
-                .map_err(|panic| panic_message(&*panic).to_owned()),
+                .map_err(|panic| panic_message(&*panic)),
             Err(problem) => Err(problem),
         };
         let crash = round.crash.lock();
