@@ -270,16 +270,15 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let (message, call) = handler(message)?;
         let limit = self.settings.handler_timeout;
         let mut has_begun = false;
-        let run =
-            async |tx| {
-                has_begun = true;
-                let context = TaskContext::Consumer(self.inbox.consumer.clone());
-                timeout(limit, context.scope(call(tx))).await.unwrap_or_else(|_| {
+        let run = async |tx| {
+            has_begun = true;
+            let call = TaskContext::Consumer(self.inbox.consumer.clone()).scope(call(tx));
+            timeout(limit, call).await.unwrap_or_else(|_| {
                 Err(Failure::temporary(format!(
                     "the handler has taken longer than `handler_timeout`, which is {limit:?}"
                 )))
             })
-            };
+        };
         match self.inbox.process(&message, run).await {
             Err(Failure::Outage { reason, source })
                 if has_begun && self.is_last_outage(&message.id) =>
