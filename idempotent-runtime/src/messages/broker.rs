@@ -51,6 +51,8 @@ const ATTEMPTS: &str = "x-idempotent-attempts";
 const UNHANDLED_MS: &str = "x-idempotent-unhandled-ms";
 /// This header says why a message is a dead letter.
 pub(super) const REASON: &str = "x-idempotent-reason";
+/// The retries of a dead letter that was moved back have this header.
+const MOVED_BACK: &str = "x-idempotent-moved-back";
 
 /// Whether later messages may overtake a message that is being handled, or that has failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -334,6 +336,8 @@ impl FailedDelivery {
         }
         if self.backoff.is_none() {
             headers.push((REASON, self.failure.short_reason()));
+        } else if message.was_dead_letter {
+            headers.push((MOVED_BACK, true.to_string()));
         }
         headers
     }
@@ -344,6 +348,7 @@ pub(super) fn restore_counts(
     message: &mut Message,
     header: impl Fn(&'static str) -> Option<String>,
 ) {
+    message.was_dead_letter = header(REASON).or_else(|| header(MOVED_BACK)).is_some();
     // The header `REASON` shows that the message was a dead letter, and that somebody has moved it
     // back. It gets all its retries again, so the old counts are ignored.
     if header(REASON).is_none() {

@@ -8,6 +8,7 @@ use tokio_util::task::JoinQueue;
 
 use super::{
     consumer::Consumer,
+    inbox::Backlog,
     message::Message,
     outcome::{Failure, Outcome},
     publisher::Publisher,
@@ -106,6 +107,8 @@ pub struct InProcessBus {
 trait Subscriber: Debug + Send + Sync {
     fn inbox_name(&self) -> &str;
 
+    fn add_backlog(&self, backlog: Arc<dyn Backlog>);
+
     fn handles(&self, event_type: &str) -> bool;
 
     async fn deliver(&self, message: &Message) -> Outcome;
@@ -117,6 +120,10 @@ trait Subscriber: Debug + Send + Sync {
 impl<DB: SqlDatabase> Subscriber for Consumer<DB> {
     fn inbox_name(&self) -> &str {
         &self.inbox.consumer
+    }
+
+    fn add_backlog(&self, backlog: Arc<dyn Backlog>) {
+        self.inbox.backlogs.lock().push(backlog);
     }
 
     fn handles(&self, event_type: &str) -> bool {
@@ -204,6 +211,13 @@ impl InProcessBus {
                 "no consumer of the bus handles `{event_type}`"
             )))
         })
+    }
+
+    /// Tells the inboxes of all consumers that these messages will be delivered to them.
+    pub(super) fn add_backlog(&self, backlog: &Arc<dyn Backlog>) {
+        for consumer in &self.consumers {
+            consumer.add_backlog(Arc::clone(backlog));
+        }
     }
 
     /// Returns the consumers that have a handler for this event. If no consumer has a handler, the

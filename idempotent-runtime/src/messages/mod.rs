@@ -46,8 +46,8 @@ mod nats;
 mod broker;
 #[cfg(any(feature = "nats", feature = "rabbitmq"))]
 mod raw_message;
-mod in_process_bus;
 mod relay;
+mod in_process_bus;
 mod relay_loop;
 mod lease;
 mod publisher;

@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use serde::Serialize;
 use sqlx::{Connection as _, Pool, SqlSafeStr as _, SqlStr};
 use tokio::{runtime::Handle, sync::Notify};
@@ -9,6 +10,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     database::{Database, Statement, TIMEOUT, Value, statement, within},
+    inbox::Backlog,
     message::{Event, Message},
     outcome::{Failure, Outcome},
 };
@@ -18,8 +20,8 @@ use crate::{
     store::{
         Migration, SqlDatabase, Table,
         sql::{
-            Dialect, Schema, SqlTable, is_access_denied, migration_file, migration_functions,
-            reason,
+            Columns, Dialect, FromColumns, Schema, SqlTable, is_access_denied, migration_file,
+            migration_functions, reason,
         },
     },
 };
@@ -36,6 +38,9 @@ const PREPARE_INSERT: &str = include_str!("sql/postgres/prepare_insert.sql");
 const INSERT_AS_SERVICE: &str = include_str!("sql/postgres/insert_as_service.sql");
 /// Like [`INSERT`], with one JSON object as its only parameter, which any driver can bind.
 const INSERT_FROM_TEXT: Statement = statement!("insert_from_text.sql" in "sql");
+/// Returns the ids of the old messages among the first [`MAX_OLD_MESSAGES`].
+const OLD_MESSAGE_IDS: Statement = statement!("old_message_ids.sql" in "sql");
+const MAX_OLD_MESSAGES: u16 = 10_000;
 /// A relay must renew its leases while handlers use the whole pool. Otherwise another relay would
 /// publish the same messages. It needs one connection for that, and one for its maintenance.
 const SPARE_CONNECTIONS: u32 = 2;
@@ -308,6 +313,32 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             max_retry_age: self.max_retry_age,
             handlers_change_role: self.handlers_change_role,
         }
+    }
+}
+
+#[async_trait]
+impl<DB: SqlDatabase> Backlog for Outbox<DB> {
+    async fn ids_older_than(&self, age: Duration) -> Result<Option<Vec<String>>, Failure> {
+        let values = [
+            Value::Text(self.namespace.as_str()),
+            Value::Time(age),
+            Value::Number(MAX_OLD_MESSAGES.into()),
+        ];
+        let rows = self
+            .database
+            .read(OLD_MESSAGE_IDS, &values, DB::fetch)
+            .await?;
+        let is_complete = rows.len() < MAX_OLD_MESSAGES.into();
+        Ok(is_complete.then(|| rows.into_iter().map(|MessageId(id)| id).collect()))
+    }
+}
+
+/// A row of [`OLD_MESSAGE_IDS`].
+struct MessageId(String);
+
+impl FromColumns for MessageId {
+    fn from_columns(row: &impl Columns) -> sqlx::Result<Self> {
+        row.column("message_id").map(Self)
     }
 }
 

@@ -31,6 +31,7 @@ on_each_broker! {
     a_message_that_always_ends_the_database_connection_is_a_dead_letter
     a_consumer_leaves_one_database_connection_to_others
     a_dead_letter_that_is_moved_back_has_all_its_retries_again
+    a_dead_letter_that_is_moved_back_again_after_a_month_has_no_second_effect
     headers_reach_the_handler_its_retries_and_the_dead_letter
     a_message_is_acknowledged_although_its_hook_hangs
 }
@@ -241,6 +242,46 @@ async fn a_dead_letter_that_is_moved_back_has_all_its_retries_again<B: Broker>()
     running.end().await;
     assert_eq!(payments.calls.of("tea").len(), 6);
     assert_eq!(payments.items().await, ["tea"]);
+}
+
+/// NATS keeps a dead letter in its stream after somebody has published a copy of it.
+async fn a_dead_letter_that_is_moved_back_again_after_a_month_has_no_second_effect<B: Broker>() {
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1).retry_limit(1));
+    let running = Running::start(broker.source("billing"), consumer.await);
+    let mut dead_letters = Vec::new();
+    // After the move, the cake needs a retry.
+    for (item, fails) in [("tea", 2), ("cake", 3), ("milk", 2)] {
+        let body = format!(r#"{{"item": "{item}", "fails": {fails}}}"#);
+        broker.publish(item, &body).await;
+        dead_letters.push(broker.dead_letter().await);
+    }
+    // The producer repeats the milk, so its dead letter is a duplicate at the first move.
+    broker.publish("milk", &paid("milk")).await;
+    payments.until_handled(1).await;
+
+    for item in ["bread", "jam"] {
+        for dead in &dead_letters {
+            broker.move_back(dead).await;
+        }
+        broker.publish(item, &paid(item)).await;
+        eventually("the messages are acknowledged", async || {
+            payments.handled().await == 4
+                && broker.len("billing").await == Some(0)
+                && broker.len("billing.retry.1").await == Some(0)
+        })
+        .await;
+        let pass_a_month = "UPDATE inbox_messages SET processed_at = processed_at - 30 * 86400000";
+        sqlx::query(pass_a_month)
+            .execute(&payments.pool)
+            .await
+            .unwrap();
+        let inbox = Inbox::new(payments.pool.clone(), "billing").await.unwrap();
+        assert_eq!(inbox.purge().await.unwrap(), 1, "only the {item} expires");
+    }
+    running.end().await;
+    let items = ["bread", "cake", "jam", "milk", "tea"];
+    assert_eq!(payments.items().await, items);
 }
 
 async fn headers_reach_the_handler_its_retries_and_the_dead_letter<B: Broker>() {

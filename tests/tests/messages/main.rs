@@ -15,6 +15,8 @@
 mod settings;
 mod consumer;
 mod inbox;
+#[cfg(feature = "much-time")]
+mod retention;
 mod batch;
 mod outbox;
 #[cfg(feature = "much-time")]

@@ -41,6 +41,8 @@ pub(crate) trait TestDatabase: SqlDatabase {
     const BEGIN: &'static str;
     /// Moves all times in the outbox an hour into the future, as if the clock had been set back.
     const SET_CLOCK_BACK: &'static str;
+    /// Moves all times in the inbox and the outbox a day into the past.
+    const PASS_A_DAY: &'static str;
 
     fn write(
         connection: &mut Self::Connection,
@@ -67,6 +69,16 @@ macro_rules! service {
                 ", due_at = due_at + ",
                 $hour,
                 ", waiting_since = waiting_since + ",
+                $hour
+            );
+            const PASS_A_DAY: &'static str = concat!(
+                "UPDATE inbox_messages SET processed_at = processed_at - 24 * ",
+                $hour,
+                "; UPDATE outbox_messages SET enqueued_at = enqueued_at - 24 * ",
+                $hour,
+                ", due_at = due_at - 24 * ",
+                $hour,
+                ", waiting_since = waiting_since - 24 * ",
                 $hour
             );
 

@@ -105,7 +105,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// counted (`x-idempotent-attempts`), and which message it was (`x-idempotent-id`,
 /// `x-idempotent-event-type` and `x-idempotent-subject`). When you have fixed the cause, publish
 /// its body and headers to `idempotent.billing.retry`. Then it gets as many retries as a new
-/// message.
+/// message. The dead letter stays in `billing_dead` until you remove it with `nats stream rmm`. If
+/// somebody publishes it again later, the inbox
+/// [still skips it](crate::guide::messages#how-long-the-inbox-remembers).
 ///
 /// # What happens to a message
 ///
