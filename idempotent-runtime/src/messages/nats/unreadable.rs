@@ -146,8 +146,8 @@ fn has_readable_headers(message: &RawMessage) -> Result<bool, Failure> {
     };
     let lines: Vec<_> = headers.lines().collect();
     let status = lines.first().and_then(|line| line.strip_prefix("NATS/1.0"));
-    let is_delivery =
-        status.is_some_and(|status| matches!(status.split_whitespace().next(), None | Some("200")));
+    let code = status.and_then(|status| status.trim().split(' ').next());
+    let is_delivery = matches!(code.map(str::trim), Some("" | "200"));
     let mut follows_field = false;
     let has_valid_fields = lines.iter().skip(1).all(|line| {
         let is_continuation = follows_field && line.starts_with(char::is_whitespace);

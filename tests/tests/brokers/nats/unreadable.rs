@@ -180,6 +180,19 @@ async fn an_unreadable_message_stays_if_its_dead_letter_does_not_fit() {
     assert_eq!((durable.num_pending, durable.num_ack_pending), (0, 1));
 }
 
+/// The client ends the status code only at a space.
+#[tokio::test]
+async fn a_tab_after_the_status_blocks_no_later_event() {
+    let (mut broker, payments) = (new_stream().await, Payments::new().await);
+    send_raw(&broker, "shop.paid", b"NATS/1.0 200\tOK\r\n\r\n", "1").await;
+    broker.publish("one", &paid("tea")).await;
+    let consumer = payments.consumer("billing", settings(2)).await;
+    let running = Running::start(broker.source("billing").in_order(), consumer);
+    payments.until_handled(1).await;
+    running.end().await;
+    assert_eq!(broker.dead_letter().await.data, b"1");
+}
+
 #[tokio::test]
 async fn a_status_a_binary_subject_and_huge_headers_block_no_later_event() {
     let (mut broker, payments) = (new_stream().await, Payments::new().await);
