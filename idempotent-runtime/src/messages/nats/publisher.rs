@@ -33,6 +33,10 @@ use crate::{
 /// this id, so the stream drops duplicates within its duplicate window. Your own ids must be unique
 /// across all producers of a stream.
 ///
+/// Before NATS 2.11.11, and in 2.12.0, a stream may store a duplicate if another header of the
+/// message contains the text `Nats-Msg-Id`, as the name `Original-Nats-Msg-Id` does. The inbox of a
+/// consumer still skips that duplicate.
+///
 /// ```no_run
 /// # async fn publish() -> Result<(), Box<dyn std::error::Error>> {
 /// use idempotent_runtime::messages::{Message, NatsPublisher, Publisher};
