@@ -50,32 +50,64 @@ impl NatsServer {
     /// As [`start`](Self::start).
     #[must_use]
     pub fn cluster<const NODES: usize>() -> [Self; NODES] {
+        let mut nodes = Self::nodes();
+        for node in &mut nodes {
+            node.run_on_free_port();
+        }
+        nodes
+    }
+
+    /// Starts two nodes of a cluster of three. The last one joins at
+    /// [`start_again`](Self::start_again).
+    ///
+    /// # Panics
+    ///
+    /// As [`start`](Self::start).
+    #[must_use]
+    pub fn incomplete_cluster() -> [Self; 3] {
+        let [mut first, mut second, mut last] = Self::nodes();
+        first.run_on_free_port();
+        second.run_on_free_port();
+        last.port = free_port();
+        [first, second, last]
+    }
+
+    fn nodes<const NODES: usize>() -> [Self; NODES] {
         let routes = [(); NODES].map(|()| format!("nats://127.0.0.1:{}", free_port()));
         let all = routes.join(",");
         array::from_fn(|n| {
             let name = format!("--server_name=node-{n}");
             let own = format!("--cluster={}", routes[n]);
-            Self::start(&[&name, &own, "--cluster_name=tests", "--routes", &all])
+            let arguments = [&name, &own, "--cluster_name=tests", "--routes", &all];
+            Self::configure("jetstream {}", &arguments)
         })
     }
 
     fn start_with(config: &str, arguments: &[&str]) -> Self {
+        let mut server = Self::configure(config, arguments);
+        server.run_on_free_port();
+        server
+    }
+
+    fn configure(config: &str, arguments: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("a directory for the server");
         let path = dir.path().join("nats.conf");
         fs::write(&path, config).expect("the configuration can be written");
         let mut arguments: Vec<_> = arguments.iter().map(OsString::from).collect();
         arguments.extend(["--config".into(), path.into()]);
-        let mut server = Self {
+        Self {
             child: None,
             dir,
             port: 0,
             arguments,
-        };
+        }
+    }
+
+    fn run_on_free_port(&mut self) {
         wait_until("NATS has a free port", || {
-            server.port = free_port();
-            server.run()
+            self.port = free_port();
+            self.run()
         });
-        server
     }
 
     /// Starts the process. Returns false if the port is in use.

@@ -58,6 +58,11 @@ impl Connection {
         })
     }
 
+    /// The number of servers in the address.
+    pub(super) fn listed_nodes(&self) -> usize {
+        self.servers.len()
+    }
+
     /// Returns the open connection, or opens a new one. A disconnected client is not used, because
     /// it would buffer messages instead of reporting the outage.
     ///

@@ -96,9 +96,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A durable consumer that has never acknowledged an event looks the same as one that was reset. So
 /// if its backlog is older than the retention, it is replaced too, and the old events are skipped.
 ///
-/// Missing streams are created on disk, with three replicas and no limits. If NATS refuses that, as
-/// a single server does, they get one replica. In a cluster, this causes a warning. The library
-/// checks the settings of existing streams and durable consumers, but does not change them.
+/// Missing streams are created on disk, with three replicas and no limits. If NATS refuses three
+/// replicas because a node is down, the subscription waits for that node, and the events wait in
+/// the outbox. On a single server, in a cluster of two, or in an account that allows no more, a
+/// stream gets one replica. In a cluster, this causes a warning. The library checks the settings of
+/// existing streams and durable consumers, but does not change them.
 /// [Before production](crate::guide::before_production#messages) says what to set.
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
@@ -412,9 +414,10 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         let statistics = jetstream.client().statistics();
         let connects = statistics.connects.load(Relaxed);
         let is_interrupted = || statistics.connects.load(Relaxed) != connects;
-        declare_failure_streams(&jetstream, name).await?;
+        let listed_nodes = self.nats.connection.listed_nodes();
+        declare_failure_streams(&jetstream, listed_nodes, name).await?;
         let durable = subscription
-            .declare(&jetstream, self.nats.ack_wait, newest)
+            .declare(&jetstream, listed_nodes, self.nats.ack_wait, newest)
             .await?;
         if attempts.failures > 0 && self.end_unreadable(search, durable.cached_info()).await {
             // The cause of the failure is gone.
@@ -608,7 +611,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
         let stored = send(connection, &jetstream, received.copy(name, failed)).await;
         if let Err(Failure::Temporary { .. }) = stored {
             // Somebody may have deleted the stream. The next delivery needs it.
-            drop(declare_failure_streams(&jetstream, name).await);
+            drop(declare_failure_streams(&jetstream, connection.listed_nodes(), name).await);
         }
         stored.map(drop)
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_nats::jetstream::{
-    Context, ErrorCode,
+    self, Context, ErrorCode,
     consumer::{AckPolicy, DeliverPolicy, FromConsumer as _, Info, PullConsumer, pull},
     context::{CreateStreamErrorKind, RequestErrorKind},
     response::Response,
@@ -22,6 +22,8 @@ use crate::{
     messages::{broker::Order, message::MAX_NAME_LENGTH, outcome::Failure},
 };
 
+/// The number of replicas of a new stream.
+const REPLICAS: usize = 3;
 const STALE_ANSWER: &str =
     "a node of NATS that is not the leader has answered, and may be out of date";
 
@@ -92,6 +94,7 @@ impl Subscription {
     pub(super) async fn declare(
         &self,
         jetstream: &Context,
+        listed_nodes: usize,
         ack_wait: Duration,
         newest: &mut Option<Position>,
     ) -> Result<PullConsumer, Failure> {
@@ -100,7 +103,8 @@ impl Subscription {
             durable_name,
             ..
         } = self;
-        let stream = declare_stream(jetstream, filter, &self.stream, self.contents).await?;
+        let stream =
+            declare_stream(jetstream, listed_nodes, filter, &self.stream, self.contents).await?;
         let retention = stream.cached_info().config.retention;
         if retention == RetentionPolicy::Interest
             && stream.consumer_info(durable_name).await.is_err()
@@ -322,6 +326,7 @@ async fn declare_durable(
 /// Returns the stream that stores the subjects of `filter`. If there is none, creates `missing`.
 async fn declare_stream(
     jetstream: &Context,
+    listed_nodes: usize,
     filter: &str,
     missing: &Config,
     contents: Contents,
@@ -338,7 +343,7 @@ async fn declare_stream(
         names = find_streams(jetstream, filter).await?;
     }
     let stream = match names.as_slice() {
-        [] => match create_stream(jetstream, missing).await {
+        [] => match create_stream(jetstream, listed_nodes, missing).await {
             // Another process may have created it with another number of replicas.
             Err(Failure::Permanent { .. })
                 if !find_streams(jetstream, filter).await?.is_empty() =>
@@ -363,9 +368,13 @@ async fn declare_stream(
     Ok(stream)
 }
 
-/// Creates a stream with three replicas. If NATS refuses that, for example because it is a single
-/// server or the account is too small, creates the stream with one replica.
-async fn create_stream(jetstream: &Context, config: &Config) -> Result<Stream, Failure> {
+/// Creates a stream with three replicas. If NATS refuses that for good, for example because it is a
+/// single server or the account is too small, creates the stream with one replica.
+async fn create_stream(
+    jetstream: &Context,
+    listed_nodes: usize,
+    config: &Config,
+) -> Result<Stream, Failure> {
     const NO_REFUSALS: [ErrorCode; 4] = [
         ErrorCode::CLUSTER_NOT_AVAILABLE,
         ErrorCode::CLUSTER_NOT_LEADER,
@@ -373,12 +382,19 @@ async fn create_stream(jetstream: &Context, config: &Config) -> Result<Stream, F
         ErrorCode::STREAM_NAME_EXIST,
     ];
     let mut replicated = config.clone();
-    replicated.num_replicas = 3;
+    replicated.num_replicas = REPLICAS;
     let mut created = jetstream.create_stream(replicated).await;
     if let Err(error) = &created
         && let CreateStreamErrorKind::JetStream(error) = error.kind()
         && !NO_REFUSALS.contains(&error.error_code())
     {
+        if is_node_missing(&error, listed_nodes) {
+            let name = &config.name;
+            return Err(Failure::outage(format!(
+                "NATS does not create the stream `{name}` with three replicas: {error}: start all \
+                 nodes of the cluster, or create the stream yourself with fewer replicas"
+            )));
+        }
         created = jetstream.create_stream(config).await;
     }
     created.map_err(|error| {
@@ -391,6 +407,17 @@ async fn create_stream(jetstream: &Context, config: &Config) -> Result<Stream, F
             _ => error.into(),
         }
     })
+}
+
+/// True if a cluster has refused three replicas because one of its nodes is down. `listed_nodes` is
+/// the number of servers in the address.
+fn is_node_missing(error: &jetstream::Error, listed_nodes: usize) -> bool {
+    // The second text stands for a node that has been down since the start of the leader.
+    const REASONS: [&str; 2] = ["peer offline", "miscellaneous issue"];
+    let text = error.to_string();
+    // If a node has never joined, NATS answers as in a cluster of two.
+    error.error_code() == ErrorCode::CLUSTER_NO_PEERS
+        && (listed_nodes >= REPLICAS || REASONS.iter().any(|reason| text.contains(reason)))
 }
 
 /// `Context::stream_by_subject` would return only the first of several streams.
@@ -426,6 +453,7 @@ pub(super) fn dead_letter_subject(name: &str) -> String {
 /// Creates the streams for retries and dead letters, unless they exist.
 pub(super) async fn declare_failure_streams(
     jetstream: &Context,
+    listed_nodes: usize,
     name: &str,
 ) -> Result<(), Failure> {
     let dead = stream(
@@ -435,6 +463,7 @@ pub(super) async fn declare_failure_streams(
     );
     declare_stream(
         jetstream,
+        listed_nodes,
         &dead_letter_subject(name),
         &dead,
         Contents::DeadLetters,
@@ -442,6 +471,7 @@ pub(super) async fn declare_failure_streams(
     .await?;
     declare_stream(
         jetstream,
+        listed_nodes,
         &retry_subject(name),
         &retry_stream(name),
         Contents::Retries,

@@ -341,6 +341,58 @@ async fn a_small_cluster_gets_streams_with_one_replica_and_one_warning_for_each(
     }
 }
 
+/// Starts a consumer and a relay while the last node is down, and then starts that node.
+async fn assert_streams_wait_for_the_last_node(mut broker: TestStream, url: &str) {
+    let (log, _guard) = Log::begin();
+    let payments = Payments::new().await;
+    let outbox = payments.outbox().await;
+    let mut transaction = payments.pool.begin().await.unwrap();
+    let published = outbox.publish(&mut transaction, &Paid::default()).await;
+    published.unwrap();
+    transaction.commit().await.unwrap();
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let consumer = Running::start(broker.source_at(url, "billing"), consumer);
+    let relay = Running::relay(&outbox, &broker, url);
+    // Newer versions elect no leader before all nodes have joined, and only report that.
+    eventually("the consumer waits, or has created a stream", async || {
+        log.with("start all nodes").len() > 2
+            || log.with("receives no messages").len() > 10
+            || !log.with(WARNING).is_empty()
+    })
+    .await;
+    assert_eq!(log.with(WARNING), [""; 0]);
+    assert_eq!(outbox.stats().await.unwrap().backlog, 1);
+
+    broker.servers[2].start_again();
+    payments.until_handled(1).await;
+    relay.end().await;
+    consumer.end().await;
+    assert_replicas(&broker, [3, 3, 3]).await;
+}
+
+/// The address has only one node, as that of a load balancer does.
+#[tokio::test]
+async fn no_stream_gets_one_replica_because_a_node_is_down() {
+    let mut broker = TestStream::cluster::<3>().await;
+    // After their restart, the other nodes know the missing one only from their files.
+    for server in &mut broker.servers {
+        server.stop();
+    }
+    for server in &mut broker.servers[..2] {
+        server.start_again();
+    }
+    let url = broker.servers[0].url();
+    assert_streams_wait_for_the_last_node(broker, &url).await;
+}
+
+/// NATS answers as in a cluster of two, so only the address shows that a node is missing.
+#[tokio::test]
+async fn no_stream_gets_one_replica_because_a_node_has_not_joined_yet() {
+    let broker = TestStream::on(NatsServer::incomplete_cluster()).await;
+    let url = broker.url().to_owned();
+    assert_streams_wait_for_the_last_node(broker, &url).await;
+}
+
 #[tokio::test]
 async fn an_existing_stream_keeps_its_one_replica_and_gets_a_warning() {
     let mut broker = TestStream::cluster::<3>().await;
@@ -364,15 +416,28 @@ async fn a_single_server_gets_no_warning_even_as_a_leaf_node() {
     assert_eq!(log.with(WARNING), [""; 0]);
 }
 
-/// The single server refuses three replicas, but the proxy reports another error.
 #[tokio::test]
 async fn a_missing_leader_is_no_reason_for_one_replica() {
+    let error = json!({ "code": 503, "err_code": 10008, "description": "no leader" });
+    assert_no_stream_is_created_after(error).await;
+}
+
+/// Older versions answer like this after a node was stopped.
+#[tokio::test]
+async fn an_offline_peer_is_no_reason_for_one_replica() {
+    let description = "no suitable peers for placement, peer offline";
+    let error = json!({ "code": 400, "err_code": 10005, "description": description });
+    assert_no_stream_is_created_after(error).await;
+}
+
+/// The single server refuses three replicas, but the proxy reports this error instead.
+async fn assert_no_stream_is_created_after(reported: Value) {
     let mut broker = TestStream::new().await;
     let errors = Runs::default();
     let counted = errors.clone();
     let proxy = EditingProxy::start(broker.url(), move |answer| {
         if let Some(error) = answer.get_mut("error") {
-            *error = json!({ "code": 503, "err_code": 10008, "description": "no leader" });
+            *error = reported.clone();
             let _ = counted.add();
         }
     });
