@@ -233,6 +233,8 @@ fn is_about_delivery(name: &str) -> bool {
         "x-first-death-",
         "x-last-death-",
         DELIVERY_COUNT,
+        // Since version 4.3.
+        "x-acquired-count",
     ];
     ["CC", "BCC"].contains(&name) || prefixes.iter().any(|prefix| name.starts_with(prefix))
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use idempotent_runtime::{
     ErrorKind,
     messages::{
-        Failure, MessageBusSettings, Publisher as _, RabbitMqPublisher, RabbitMqSubscription,
+        Failure, Message, MessageBusSettings, Publisher as _, RabbitMqPublisher,
+        RabbitMqSubscription,
     },
 };
 use idempotent_tests::{log::Log, rabbitmq::RabbitServer, wait::eventually};
 use lapin::{
     BasicProperties,
-    options::{BasicPublishOptions, QueueDeclareOptions},
+    options::{BasicGetOptions, BasicPublishOptions, BasicRejectOptions, QueueDeclareOptions},
     types::{AMQPValue, FieldArray, FieldTable},
 };
 use tokio::task::block_in_place;
@@ -305,4 +306,31 @@ async fn two_ids_in_a_header_that_are_not_utf8_do_not_become_one() {
     payments.until_handled(2).await;
     running.end().await;
     assert_eq!(payments.items().await, ["tea"; 2]);
+}
+
+/// RabbitMQ 4.3 adds this header to a redelivery. The test sets it too, for older versions.
+#[tokio::test]
+async fn the_count_of_acquisitions_is_no_header_of_the_producer() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = || payments.consumer("billing", settings(1));
+    exchange.create_queues("billing", consumer().await).await;
+    let message = Message::new("one", PAID, r#"{"item": "tea", "rejects": true}"#);
+    exchange
+        .send(&message.header("x-acquired-count", "1"))
+        .await;
+    let queue = exchange.queue("billing").into();
+    let received = exchange
+        .channel()
+        .basic_get(queue, BasicGetOptions::default());
+    let received = received.await.unwrap().unwrap();
+    received
+        .reject(BasicRejectOptions { requeue: true })
+        .await
+        .unwrap();
+
+    let running = Running::start(exchange.source("billing"), consumer().await);
+    let dead = exchange.dead_letter().await;
+    running.end().await;
+    let headers = dead.raw.headers().as_ref().unwrap();
+    assert!(!headers.contains_key("x-acquired-count"), "{headers:?}");
 }
