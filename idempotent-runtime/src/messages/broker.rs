@@ -102,10 +102,10 @@ pub(super) fn warn_of_unbound_handlers<DB: SqlDatabase>(
     many: &str,
 ) {
     for event_type in consumer.event_types() {
-        let words: Vec<_> = event_type.split('.').collect();
-        let is_bound =
-            |pattern: &&str| matches(&pattern.split('.').collect::<Vec<_>>(), &words, many);
-        if !patterns.iter().any(is_bound) {
+        if !patterns
+            .iter()
+            .any(|pattern| matches(pattern, event_type, many))
+        {
             tracing::warn!(
                 consumer = consumer.inbox.consumer,
                 "the handler for `{event_type}` may receive nothing, because a call of `bind` \
@@ -118,13 +118,18 @@ pub(super) fn warn_of_unbound_handlers<DB: SqlDatabase>(
 
 /// `*` stands for one word. The `#` of RabbitMQ stands for any number of words, and the `>` of NATS
 /// for at least one.
-fn matches(pattern: &[&str], words: &[&str], many: &str) -> bool {
+pub(super) fn matches(pattern: &str, subject: &str, many: &str) -> bool {
+    let [pattern, words] = [pattern, subject].map(|text| text.split('.').collect::<Vec<_>>());
+    matches_words(&pattern, &words, many)
+}
+
+fn matches_words(pattern: &[&str], words: &[&str], many: &str) -> bool {
     match (many, pattern, words) {
         (_, [], []) | (">", [">"], [_, ..]) => true,
-        ("#", ["#", rest @ ..], _) if matches(rest, words, many) => true,
-        ("#", ["#", ..], [_, others @ ..]) => matches(pattern, others, many),
+        ("#", ["#", rest @ ..], _) if matches_words(rest, words, many) => true,
+        ("#", ["#", ..], [_, others @ ..]) => matches_words(pattern, others, many),
         (_, [first, rest @ ..], [word, others @ ..]) => {
-            (*first == "*" || first == word) && matches(rest, others, many)
+            (*first == "*" || first == word) && matches_words(rest, others, many)
         }
         _ => false,
     }

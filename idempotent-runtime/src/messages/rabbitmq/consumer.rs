@@ -25,7 +25,7 @@ use super::{
     parse,
     publisher::RabbitMqPublisher,
     topology::{
-        Binding, QueueType, dead_letter_queue, declare_and_bind, declare_failure_queues,
+        Binding, Owner, QueueType, dead_letter_queue, declare_and_bind, declare_failure_queues,
         retry_queue, retry_queue_number, setup_failure, unhandled_queue,
     },
 };
@@ -88,9 +88,9 @@ const UNREADABLE_MESSAGE: &str = "a message cannot be read, and has closed the c
 ///                 └────────── after a backoff ─────────────────────┘
 /// ```
 ///
-/// Missing queues are created. Existing queues are not changed, and
-/// [can drop messages](crate::guide::servers#permissions-and-queues) that the queues of this library
-/// would keep as dead letters. All names begin with the
+/// Missing queues are created, and existing queues are not changed. [`run`](Self::run) rejects a
+/// queue that could drop messages, unless it is [managed externally](Self::externally_managed). All
+/// names begin with the
 /// [`endpoint_prefix`](crate::messages::MessageBusSettings::endpoint_prefix).
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
@@ -147,6 +147,7 @@ pub struct RabbitMqSubscription {
     bindings: Vec<Binding>,
     queue_type: QueueType,
     order: Order,
+    owner: Owner,
     find_id: Box<FindId>,
     drain: Duration,
 }
@@ -168,6 +169,7 @@ impl RabbitMqSubscription {
             bindings: Vec::new(),
             queue_type: QueueType::Quorum,
             order: Order::Any,
+            owner: Owner::Library,
             find_id: Box::new(|message| message.id().map(str::to_owned)),
             drain: DRAIN_TIMEOUT,
         })
@@ -220,6 +222,23 @@ impl RabbitMqSubscription {
         self
     }
 
+    /// Accepts a queue and a dead-letter queue that you have created with your own arguments, for
+    /// example with Terraform.
+    ///
+    /// By default, [`run`](Self::run) accepts only the queues of this library, and classic queues
+    /// without arguments. It cannot read the arguments of any other queue, which may make RabbitMQ
+    /// drop messages. With this option, **you must
+    /// [rule that out yourself](crate::guide::servers#permissions-and-queues).**
+    ///
+    /// Missing queues are still created. The option changes nothing for the retry queues, for the
+    /// main queue of [`in_order`](Self::in_order), or for a queue that RabbitMQ reports as transient,
+    /// auto-delete, expiring or a stream.
+    #[must_use]
+    pub fn externally_managed(mut self) -> Self {
+        self.owner = Owner::Operator;
+        self
+    }
+
     /// Handles one message at a time across all replicas, in the order of the queue. Later messages
     /// wait for a failed one until it succeeds or is a dead letter. No retry begins later than 20
     /// minutes after the delivery. Default: no order.
@@ -265,13 +284,15 @@ impl RabbitMqSubscription {
     ///
     /// A queue misses the events that are published before it is bound. So from this call until the
     /// queue is bound, and again after a lost connection, no [`RabbitMqPublisher`] of this process
-    /// publishes to the exchanges of the queue. The events wait in the outbox, and the relay logs
-    /// a warning if this takes more than five seconds.
+    /// publishes an event that matches a binding of the queue. The events wait in the outbox, and
+    /// the relay logs a warning if this takes more than five seconds.
     ///
     /// * Call `run` before you start the relay. Publishers wait as soon as you call it, even before
     ///   the returned future is polled, so you can spawn that future.
-    /// * Publishers also stop waiting when this future ends or is dropped, even if the queue is not
-    ///   bound. So stop the relay before the consumers, and end the program if `run` fails.
+    /// * If `run` fails before it has bound the queue, these events keep waiting, while other events
+    ///   are published. That lasts until you call `run` for the same queue again, or restart.
+    /// * If you end the subscription with `shutdown`, or drop its future, publishers stop waiting,
+    ///   even if the queue is not bound. So stop the relay before the consumers.
     /// * Write the same host, port and virtual host in the addresses of the publisher and the
     ///   subscription. Otherwise the publisher does not wait.
     /// * The relays of other processes do not wait.
@@ -289,10 +310,12 @@ impl RabbitMqSubscription {
         shutdown: impl Future,
     ) -> impl Future<Output = Result<(), Error>> {
         let prepared = self.prepare(&consumer).inspect_err(log_start_error);
-        let registration =
-            prepared.map(|()| local_queue::register(&self.uri, &self.queue, &self.bindings));
+        let registration = local_queue::register(&self.uri, &self.queue, &self.bindings);
+        if prepared.is_err() {
+            registration.fail();
+        }
         async move {
-            let registration = registration?;
+            prepared?;
             let consumer_loop = Arc::new(ConsumerLoop {
                 publisher: RabbitMqPublisher::to(self.uri.clone(), String::new()),
                 dispatcher: Dispatcher::new(consumer, self.order),
@@ -310,7 +333,6 @@ impl RabbitMqSubscription {
 
     /// Adds the prefix and the default bindings, and checks the set-up.
     fn prepare<DB: SqlDatabase>(&mut self, consumer: &Consumer<DB>) -> Result<(), Error> {
-        consumer.check()?;
         let name = self.queue.clone();
         self.queue.insert_str(0, &consumer.settings.endpoint_prefix);
         if self.bindings.is_empty() {
@@ -322,6 +344,7 @@ impl RabbitMqSubscription {
                 })
                 .collect();
         }
+        consumer.check()?;
         self.check_names()?;
         if self.order == Order::Strict && self.queue_type == QueueType::Classic {
             let reason = "`in_order` needs a quorum queue, which counts the deliveries of a \
@@ -402,7 +425,8 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                 Err(failure) => failure,
             };
             self.dispatcher.errors.increment(1);
-            let backoff = attempts.count_failure(&subscriber, &failure, begun.elapsed())?;
+            let backoff = attempts.count_failure(&subscriber, &failure, begun.elapsed());
+            let backoff = backoff.inspect_err(|_| registration.fail())?;
             self.dispatcher.wait(backoff).await;
         };
         self.dispatcher.drain(queue, self.rabbit.drain).await;
@@ -424,6 +448,7 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             queue,
             queue_type,
             order,
+            owner,
             bindings,
             ..
         } = &self.rabbit;
@@ -433,9 +458,16 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
             Order::Strict => 1,
         };
         let connection = Arc::new(self.connect().await?);
-        declare_and_bind(&connection, queue, *queue_type, *order, bindings).await?;
-        registration.send_replace(Arc::downgrade(&connection));
-        declare_failure_queues(&connection, queue, *queue_type, settings.retry_limit).await?;
+        declare_and_bind(&connection, queue, *queue_type, *order, *owner, bindings).await?;
+        registration.set_bound(&connection);
+        declare_failure_queues(
+            &connection,
+            queue,
+            *queue_type,
+            *owner,
+            settings.retry_limit,
+        )
+        .await?;
         // The connection for copies opens now, because the password may change before a message fails.
         // If this login fails, the first copy tries again, and reports the error.
         let for_copies = self.publisher.connection();
@@ -623,7 +655,10 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
     /// the message.
     async fn move_to_other_queue(&self, received: Received, acker: &Acker, failed: FailedDelivery) {
         let RabbitMqSubscription {
-            queue, queue_type, ..
+            queue,
+            queue_type,
+            owner,
+            ..
         } = &self.rabbit;
         let message = &received.message;
         let mut last_error = None;
@@ -656,7 +691,9 @@ impl<DB: SqlDatabase> ConsumerLoop<DB> {
                 && let Ok(connection) = self.publisher.connection().await
             {
                 let retries = self.dispatcher.consumer.settings.retry_limit;
-                drop(declare_failure_queues(&connection, queue, *queue_type, retries).await);
+                drop(
+                    declare_failure_queues(&connection, queue, *queue_type, *owner, retries).await,
+                );
             }
             last_error = Some(error);
             let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, failures);

@@ -3,6 +3,9 @@
 //! RabbitMQ confirms an event as soon as one queue has stored it. A queue that is bound a moment
 //! later never gets this event, and nothing reports the loss. RabbitMQ may also come back without
 //! its queues, so a queue counts as bound only while the connection that has bound it is open.
+//!
+//! A consumer may fail before it has bound its queue, and a program that has spawned it may not
+//! notice. So its queue stays registered.
 
 use std::{
     sync::{Arc, Weak},
@@ -16,7 +19,10 @@ use tokio::{sync::watch, time::timeout_at};
 use super::topology::Binding;
 use crate::{
     clock,
-    messages::outcome::{Failure, Outcome},
+    messages::{
+        broker::matches,
+        outcome::{Failure, Outcome},
+    },
 };
 
 /// A publisher reports an outage if a queue is not bound after this time. A normal start is faster,
@@ -25,78 +31,162 @@ const BINDING_TIMEOUT: Duration = Duration::from_secs(5);
 
 static QUEUES: Mutex<Vec<LocalQueue>> = Mutex::new(Vec::new());
 
-/// Each time a consumer has bound its queue, it sends its connection here. If this value is
-/// dropped, publishers no longer wait for the queue.
-pub(super) type Registration = watch::Sender<Weak<Connection>>;
-
-/// The queue of a consumer that runs in this process.
+/// The queue of a consumer of this process.
 #[derive(Clone)]
 struct LocalQueue {
     uri: AMQPUri,
     name: String,
-    exchanges: Vec<String>,
-    bound_by: watch::Receiver<Weak<Connection>>,
+    bindings: Arc<[Binding]>,
+    state: watch::Receiver<State>,
+}
+
+enum State {
+    Starting,
+    /// This connection has bound the queue. It may be closed by now.
+    BoundBy(Weak<Connection>),
+    /// The consumer has ended with an error, and has never bound the queue.
+    Failed,
+}
+
+impl State {
+    /// Returns `None` if the queue may not be bound.
+    fn connection(&self) -> Option<Arc<Connection>> {
+        let Self::BoundBy(connection) = self else {
+            return None;
+        };
+        let connection = connection.upgrade()?;
+        connection.status().connected().then_some(connection)
+    }
 }
 
 impl LocalQueue {
     fn has_consumer(&self) -> bool {
-        self.bound_by.has_changed().is_ok()
+        self.state.has_changed().is_ok() && !self.has_failed()
     }
 
-    /// Returns `None` if the queue may not be bound.
+    fn has_failed(&self) -> bool {
+        matches!(*self.state.borrow(), State::Failed)
+    }
+
     fn connection(&self) -> Option<Arc<Connection>> {
-        if_open(&self.bound_by.borrow())
+        self.state.borrow().connection()
     }
 
     /// Ignores the credentials, because a publisher and a consumer may have different users.
-    fn receives_from(&self, uri: &AMQPUri, exchange: &str) -> bool {
+    fn is_on(&self, uri: &AMQPUri) -> bool {
         self.uri.authority.host == uri.authority.host
             && self.uri.authority.port == uri.authority.port
             && self.uri.vhost == uri.vhost
-            && self.exchanges.iter().any(|other| other == exchange)
+    }
+
+    fn is_same_queue(&self, other: &Self) -> bool {
+        self.name == other.name && self.is_on(&other.uri)
+    }
+
+    fn patterns(&self, exchange: &str) -> impl Iterator<Item = &str> {
+        let bindings = self.bindings.iter();
+        let bindings = bindings.filter(move |binding| binding.exchange == exchange);
+        bindings.map(|binding| &*binding.routing_key)
+    }
+
+    /// An empty pattern is for an exchange that ignores routing keys.
+    fn receives(&self, exchange: &str, routing_key: &str) -> bool {
+        self.patterns(exchange)
+            .any(|pattern| pattern.is_empty() || matches(pattern, routing_key, "#"))
+    }
+}
+
+/// Publishers wait for a queue until this value is dropped. After [`fail`](Self::fail), they may
+/// wait for longer.
+pub(super) struct Registration {
+    queue: LocalQueue,
+    state: watch::Sender<State>,
+}
+
+impl Registration {
+    pub(super) fn set_bound(&self, connection: &Arc<Connection>) {
+        self.state
+            .send_replace(State::BoundBy(Arc::downgrade(connection)));
+    }
+
+    /// Holds back the events for the queue until another consumer registers it. Does nothing if the
+    /// queue was bound, or has a second consumer.
+    pub(super) fn fail(&self) {
+        let queues = QUEUES.lock();
+        let consumers = queues
+            .iter()
+            .filter(|other| other.has_consumer() && other.is_same_queue(&self.queue));
+        if consumers.count() == 1 && matches!(*self.state.borrow(), State::Starting) {
+            self.state.send_replace(State::Failed);
+        }
     }
 }
 
 /// Registers a queue that is not bound yet.
 pub(super) fn register(uri: &AMQPUri, name: &str, bindings: &[Binding]) -> Registration {
-    let (registration, bound_by) = watch::channel(Weak::new());
-    let exchanges = bindings.iter().map(|binding| binding.exchange.clone());
-    let mut queues = QUEUES.lock();
-    queues.retain(LocalQueue::has_consumer);
-    queues.push(LocalQueue {
+    let (state, receiver) = watch::channel(State::Starting);
+    let queue = LocalQueue {
         uri: uri.clone(),
         name: name.to_owned(),
-        exchanges: exchanges.collect(),
-        bound_by,
-    });
-    registration
+        bindings: bindings.into(),
+        state: receiver,
+    };
+    let mut queues = QUEUES.lock();
+    queues
+        .retain(|other| other.has_consumer() || other.has_failed() && !other.is_same_queue(&queue));
+    queues.push(queue.clone());
+    Registration { queue, state }
 }
 
-/// Waits until all queues that are registered for this exchange are bound.
+/// Waits until the running consumers have bound their queues for these routing keys. Then returns
+/// for each key whether it may be published. It may not if the consumer of its queue has failed.
 ///
 /// # Errors
 ///
 /// A queue is not bound in time, or its consumer has ended meanwhile. In the second case the relay
-/// backs off, so a program that now exits keeps its events in the outbox. Later calls do not wait
-/// for that consumer.
-pub(super) async fn wait_until_bound(uri: &AMQPUri, exchange: &str) -> Outcome {
+/// backs off, so a program that now exits keeps its events in the outbox.
+pub(super) async fn wait_until_bound(
+    uri: &AMQPUri,
+    exchange: &str,
+    routing_keys: &[&str],
+) -> Result<Vec<Outcome>, Failure> {
     let deadline = clock::after(BINDING_TIMEOUT);
-    let is_unbound = |queue: &LocalQueue| queue.connection().is_none();
-    while let Some(mut queue) = queues_of(uri, exchange).into_iter().find(is_unbound) {
+    loop {
+        let mut unbound = queues_of(uri, exchange);
+        unbound.retain(|queue| {
+            queue.connection().is_none()
+                && routing_keys.iter().any(|key| queue.receives(exchange, key))
+        });
+        let Some(queue) = unbound.iter_mut().find(|queue| !queue.has_failed()) else {
+            let check = |key: &&str| check_failed_queues(&unbound, exchange, key);
+            return Ok(routing_keys.iter().map(check).collect());
+        };
         let reason = format!(
             "the consumer `{}` of this process has not bound its queue to the exchange \
              `{exchange}` yet, and would miss events",
             queue.name
         );
         tracing::info!("the publisher waits, because {reason}");
-        let bound = queue
-            .bound_by
-            .wait_for(|bound_by| if_open(bound_by).is_some());
+        let bound = queue.state.wait_for(|state| state.connection().is_some());
         if !matches!(timeout_at(deadline, bound).await, Ok(Ok(_))) {
             return Err(Failure::outage(reason));
         }
     }
-    Ok(())
+}
+
+/// The failure is no outage, because the relay must go on with other events.
+fn check_failed_queues(failed: &[LocalQueue], exchange: &str, routing_key: &str) -> Outcome {
+    let Some(queue) = failed
+        .iter()
+        .find(|queue| queue.receives(exchange, routing_key))
+    else {
+        return Ok(());
+    };
+    Err(Failure::temporary(format!(
+        "the consumer `{}` of this process has failed to start, and its queue could miss this \
+         event: fix the error that the consumer has logged, and start it again",
+        queue.name
+    )))
 }
 
 /// Checks that RabbitMQ still answers on the connections that have bound the queues of this
@@ -120,13 +210,12 @@ pub(super) async fn check_connections(uri: &AMQPUri, exchange: &str) -> Outcome 
     Ok(())
 }
 
-fn if_open(connection: &Weak<Connection>) -> Option<Arc<Connection>> {
-    let connection = connection.upgrade()?;
-    connection.status().connected().then_some(connection)
-}
-
 fn queues_of(uri: &AMQPUri, exchange: &str) -> Vec<LocalQueue> {
     let mut queues = QUEUES.lock().clone();
-    queues.retain(|queue| queue.has_consumer() && queue.receives_from(uri, exchange));
+    queues.retain(|queue| {
+        (queue.has_consumer() || queue.has_failed())
+            && queue.is_on(uri)
+            && queue.patterns(exchange).next().is_some()
+    });
     queues
 }

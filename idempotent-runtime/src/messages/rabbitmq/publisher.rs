@@ -154,12 +154,30 @@ impl RabbitMqPublisher {
         Ok(outcomes)
     }
 
-    /// Sends all messages before it waits for the first confirmation.
+    /// Sends the messages that no queue of this process would miss.
     async fn send_batch(&self, messages: &[Publishing]) -> Result<SentBatch, Failure> {
         let channel = self.channel().await?;
         // The channel comes first. While it is being opened, RabbitMQ may come back without its
         // queues. And if RabbitMQ is down, a shutdown must not wait for the consumers.
-        wait_until_bound(&self.uri, &self.exchange).await?;
+        let keys = messages.iter().map(|message| message.routing_key.as_str());
+        let keys: Vec<_> = keys.collect();
+        let mut outcomes = wait_until_bound(&self.uri, &self.exchange, &keys).await?;
+        let (ready, pending): (Vec<_>, Vec<_>) = (messages.iter().zip(&mut outcomes))
+            .filter(|(_, outcome)| outcome.is_ok())
+            .unzip();
+        let sent = self.send_on(channel, &ready).await?;
+        for (pending, outcome) in pending.into_iter().zip(sent.outcomes) {
+            *pending = outcome;
+        }
+        Ok(SentBatch { outcomes, ..sent })
+    }
+
+    /// Sends all messages before it waits for the first confirmation.
+    async fn send_on(
+        &self,
+        channel: Channel,
+        messages: &[&Publishing],
+    ) -> Result<SentBatch, Failure> {
         let deadline = clock::after(self.confirm_timeout);
         let mut sent = Vec::with_capacity(messages.len());
         for Publishing {
@@ -209,7 +227,7 @@ impl RabbitMqPublisher {
 
     fn outcomes(
         &self,
-        messages: &[Publishing],
+        messages: &[&Publishing],
         confirmations: Vec<Result<lapin::Result<Confirmation>, Elapsed>>,
     ) -> Vec<Outcome> {
         let mut returned = Vec::new();

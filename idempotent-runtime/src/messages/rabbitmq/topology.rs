@@ -40,6 +40,14 @@ pub(super) enum QueueType {
     Quorum,
 }
 
+/// Who answers for the arguments of a main queue or a dead-letter queue that exists already.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    Library,
+    Operator,
+}
+
+#[derive(Clone)]
 pub(super) struct Binding {
     pub(super) exchange: String,
     pub(super) routing_key: String,
@@ -99,14 +107,11 @@ pub(super) async fn declare_and_bind(
     queue: &str,
     queue_type: QueueType,
     order: Order,
+    owner: Owner,
     bindings: &[Binding],
 ) -> Outcome {
-    let dead = dead_letter_queue(queue);
-    let mut arguments = arguments(queue_type, Some(&dead), Some(DELIVERY_LIMIT));
-    if order == Order::Strict {
-        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-    }
-    let declared = declare_queue(connection, queue, &arguments).await;
+    let arguments = |queue_type, order| main_arguments(queue, queue_type, order);
+    let declared = declare_queue(connection, queue, &arguments(queue_type, order)).await;
     let declared = declared.map_err(setup_failure)?;
     check_properties(&declared)?;
     if order == Order::Strict && matches!(declared, Declared::Unchecked) {
@@ -122,9 +127,17 @@ pub(super) async fn declare_and_bind(
                  stop the relays, empty this queue and delete it"
             )));
         }
-        tracing::warn!(
-            "the queue `{queue}` exists with other properties, and is used as it is: {reason}"
-        );
+        if owner == Owner::Library {
+            let own = [
+                arguments(QueueType::Quorum, Order::Any),
+                arguments(QueueType::Quorum, Order::Strict),
+                arguments(QueueType::Classic, Order::Any),
+            ];
+            check_keeps_messages(connection, queue, &own, &reason).await?;
+            tracing::warn!(
+                "the queue `{queue}` exists with other properties, and is used as it is: {reason}"
+            );
+        }
     }
     for Binding {
         exchange,
@@ -165,16 +178,18 @@ pub(super) async fn declare_failure_queues(
     connection: &Connection,
     queue: &str,
     queue_type: QueueType,
+    owner: Owner,
     retries: u32,
 ) -> Outcome {
     let dead = dead_letter_queue(queue);
-    let declared = declare_queue(
-        connection,
-        &dead,
-        &arguments(queue_type, None, Some(i32::MAX)),
-    )
-    .await;
-    check_properties(&declared.map_err(setup_failure)?)?;
+    let dead_arguments = |queue_type| arguments(queue_type, None, Some(i32::MAX));
+    let declared = declare_queue(connection, &dead, &dead_arguments(queue_type)).await;
+    let declared = declared.map_err(setup_failure)?;
+    check_properties(&declared)?;
+    if let (Declared::Different { reason }, Owner::Library) = (declared, owner) {
+        let own = [QueueType::Quorum, QueueType::Classic].map(dead_arguments);
+        check_keeps_messages(connection, &dead, &own, &reason).await?;
+    }
     // A classic queue would lose a message that expires while its next queue is missing.
     let arguments = arguments(QueueType::Quorum, Some(queue), None);
     let numbers = 1..=retries.min(MAX_RETRY_QUEUES);
@@ -203,6 +218,51 @@ fn check_properties(declared: &Declared) -> Outcome {
         }
         _ => Ok(()),
     }
+}
+
+/// Fails unless an existing queue has one of the sets of arguments in `own`, or is a classic queue
+/// without arguments. Any other queue may have a limit at which RabbitMQ drops a message.
+///
+/// AMQP cannot read the arguments of a queue. RabbitMQ only says whether a declaration matches.
+async fn check_keeps_messages(
+    connection: &Connection,
+    queue: &str,
+    own: &[FieldTable],
+    difference: &str,
+) -> Outcome {
+    let matches = async |arguments: &FieldTable| {
+        let declared = declare_queue(connection, queue, arguments).await;
+        let declared = declared.map_err(setup_failure)?;
+        Ok::<_, Failure>(matches!(declared, Declared::AsRequested))
+    };
+    let mut plain = FieldTable::default();
+    plain.insert("x-queue-type".into(), text("classic"));
+    // With `relaxed_checks_on_redeclaration`, a quorum queue matches a classic declaration too. But
+    // then RabbitMQ also overlooks an argument that the queue does not have.
+    let mut wrong = plain.clone();
+    wrong.insert("x-max-priority".into(), AMQPValue::LongInt(1));
+    let is_relaxed = matches(&wrong).await?;
+    for arguments in own.iter().chain([&plain]) {
+        let is_classic = arguments.inner().get("x-queue-type") == Some(&text("classic"));
+        if !(is_classic && is_relaxed) && matches(arguments).await? {
+            return Ok(());
+        }
+    }
+    Err(Failure::permanent(format!(
+        "{difference}: the queue `{queue}` was not created by this library, and may drop messages \
+         without a dead letter, for example at its delivery limit. Stop the relays, empty the \
+         queue and delete it, and the consumer creates it again. Or check its arguments yourself, \
+         and call `externally_managed`"
+    )))
+}
+
+fn main_arguments(queue: &str, queue_type: QueueType, order: Order) -> FieldTable {
+    let dead = dead_letter_queue(queue);
+    let mut arguments = arguments(queue_type, Some(&dead), Some(DELIVERY_LIMIT));
+    if order == Order::Strict {
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    }
+    arguments
 }
 
 /// The arguments for creating a queue. Messages that expire or are rejected in this queue move to

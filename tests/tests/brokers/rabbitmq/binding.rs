@@ -11,7 +11,7 @@ use sqlx::Sqlite;
 
 use super::exchange::{TestExchange, new_virtual_host};
 use crate::{
-    broker::{Broker as _, Running, assert_rejected, new_message, proxied},
+    broker::{Broker as _, Running, assert_rejected, is_temporary, new_message, proxied, publish},
     payments::{PAID, Paid, Payments, settings},
 };
 
@@ -186,12 +186,92 @@ async fn a_publisher_waits_only_for_the_running_consumers_of_its_exchange() {
         let consumer = payments.consumer("billing", settings(1)).await;
         unbound.push(rabbit.run(consumer, pending::<()>()));
     }
-    let wrong_password = exchange.source_at(&url.replace("guest@", "wrong@"), "billing");
-    assert_rejected(wrong_password, &["password"]).await;
+    // These two are stopped on purpose, before they have bound their queues.
+    let wrong_password = url.replace("guest@", "wrong@");
+    let consumer = || payments.consumer("billing", settings(1));
+    let stopped = exchange.source_at(&wrong_password, "billing");
+    stopped.run(consumer().await, async {}).await.unwrap();
+    let dropped = exchange.source("billing");
+    drop(dropped.run(consumer().await, pending::<()>()));
 
     let publisher = exchange.publisher(&url, Duration::MAX);
     let outcomes = publisher.publish(&[new_message(PAID)]).await;
     assert_eq!(outcomes, Ok(vec![Ok(())]));
+}
+
+#[tokio::test]
+async fn events_wait_for_a_consumer_that_has_failed_to_start() {
+    for has_wrong_password in [true, false] {
+        let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+        let (log, _guard) = Log::begin();
+        exchange.bind("audit", PAID, None).await;
+        let wrong = if has_wrong_password {
+            let url = exchange.url().replace("guest@", "wrong@");
+            exchange.source_at(&url, "billing")
+        } else {
+            exchange.source("billing").inbox_name("mail")
+        };
+        assert_rejected(wrong, &[]).await;
+
+        let outbox = payments.outbox().await;
+        store_events(&payments, &outbox).await;
+        let relay = Running::relay(&outbox, &exchange, exchange.url());
+        let reason = format!("`{}` of this process has failed", exchange.queue("billing"));
+        eventually("the relay warns or publishes", async || {
+            !log.with(&reason).is_empty() || backlog(&outbox).await == 0
+        })
+        .await;
+        assert_eq!(backlog(&outbox).await, EVENTS);
+
+        let consumer = payments.consumer("billing", settings(1)).await;
+        let corrected = Running::start(exchange.source("billing"), consumer);
+        payments.until_handled(EVENTS).await;
+        relay.end().await;
+        corrected.end().await;
+    }
+}
+
+#[tokio::test]
+async fn only_the_events_that_an_unbound_queue_would_miss_wait() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    exchange.bind("audit", "#", None).await;
+    let subscribe = |url: &str, queue, key| {
+        let rabbit = RabbitMqSubscription::new(url, exchange.queue(queue)).unwrap();
+        rabbit.inbox_name("billing").bind(exchange.name(), key)
+    };
+    let wrong_password = exchange.url().replace("guest@", "wrong@");
+    assert_rejected(subscribe(&wrong_password, "billing", "order.*"), &[]).await;
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let _starting = subscribe(exchange.url(), "mail", "user.*").run(consumer, pending::<()>());
+
+    let publisher = exchange.publisher(exchange.url(), Duration::MAX);
+    let outcomes = publish(&publisher, [PAID, "order.placed", "refunded"]).await;
+    assert!(is_temporary(&outcomes[1]), "{outcomes:?}");
+    assert_eq!([&outcomes[0], &outcomes[2]], [&Ok(()); 2]);
+    assert_eq!(exchange.len("audit").await, Some(2));
+
+    // An empty key is for an exchange that ignores keys.
+    assert_rejected(subscribe(&wrong_password, "archive", ""), &[]).await;
+    assert!(is_temporary(&publish(&publisher, [PAID]).await[0]));
+}
+
+#[tokio::test]
+async fn a_consumer_that_fails_although_its_queue_is_bound_holds_nothing_back() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let publisher = exchange.publisher(exchange.url(), Duration::MAX);
+    // This one binds its queue, and then finds a wrong retry queue.
+    exchange.bind("billing.retry.1", "unused", None).await;
+    assert_rejected(exchange.source("billing"), &["billing.retry.1"]).await;
+    assert_eq!(publish(&publisher, [PAID]).await, [Ok(())]);
+    assert_eq!(exchange.len("billing").await, Some(1));
+
+    // Another subscription of this process has the same queue.
+    let consumer = payments.consumer("mail", settings(1)).await;
+    let running = Running::start(exchange.source("mail"), consumer);
+    assert_rejected(exchange.source("mail"), &["expects the inbox"]).await;
+    assert_eq!(publish(&publisher, [PAID]).await, [Ok(())]);
+    payments.until_handled(1).await;
+    running.end().await;
 }
 
 #[tokio::test]

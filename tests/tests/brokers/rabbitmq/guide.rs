@@ -92,8 +92,7 @@ async fn run(
         Ok(())
     };
     let messages = async {
-        // A consumer fails only if its set-up is wrong. This drops the relay at once, so that the
-        // events stay in the outbox.
+        // A consumer fails only if its set-up is wrong. Then the whole program stops.
         let ended = tokio::try_join!(billing, mail, relay);
         stop_server.cancel();
         ended

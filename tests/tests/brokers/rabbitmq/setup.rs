@@ -1,13 +1,14 @@
 //! Users, limits and queues that an operator has set up.
 
-use std::time::Duration;
+use std::{convert::identity, time::Duration};
 
 use idempotent_runtime::messages::{MessageBusSettings, RabbitMqSubscription};
-use idempotent_tests::{log::Log, wait::eventually};
+use idempotent_tests::{log::Log, rabbitmq::RabbitServer, wait::eventually};
 use lapin::{
     options::{BasicGetOptions, BasicRejectOptions, QueueDeclareOptions},
     types::{AMQPValue, FieldTable},
 };
+use sqlx::Sqlite;
 
 use super::exchange::{TestExchange, text};
 use crate::{
@@ -19,10 +20,10 @@ async fn create_queue(
     exchange: &TestExchange,
     name: &str,
     options: QueueDeclareOptions,
-    argument: Option<(&str, AMQPValue)>,
+    pairs: impl IntoIterator<Item = (&str, AMQPValue)>,
 ) {
     let mut arguments = FieldTable::default();
-    if let Some((name, value)) = argument {
+    for (name, value) in pairs {
         arguments.insert(name.into(), value);
     }
     let name = exchange.queue(name).into();
@@ -153,16 +154,92 @@ async fn a_queue_that_could_lose_messages_is_rejected() {
     }
 }
 
+#[tokio::test]
+async fn a_foreign_queue_that_could_drop_a_message_is_rejected() {
+    let quorum = || ("x-queue-type", text("quorum"));
+    let number = |name, value| (name, AMQPValue::LongInt(value));
+    for (queue, arguments) in [
+        ("billing", vec![quorum(), number("x-delivery-limit", 5)]),
+        // RabbitMQ 4 has a delivery limit by default.
+        ("billing", vec![quorum()]),
+        ("billing", vec![number("x-message-ttl", 60_000)]),
+        ("billing", vec![number("x-max-length", 1000)]),
+        ("billing.dead", vec![quorum()]),
+        ("billing.dead", vec![number("x-message-ttl", 60_000)]),
+    ] {
+        let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+        create_queue(&exchange, queue, QueueDeclareOptions::durable(), arguments).await;
+        let parts = [&exchange.queue(queue), "delete it", "`externally_managed`"];
+        assert_rejected(exchange.source("billing"), &parts).await;
+
+        let (log, _guard) = Log::begin();
+        let managed = exchange.source("billing").externally_managed();
+        assert_starts(managed, &exchange, &payments).await;
+        assert_eq!(log.with("WARN the queue"), [""; 0]);
+    }
+}
+
+/// With this setting, RabbitMQ accepts the declaration of a classic queue for a quorum queue.
+#[tokio::test]
+async fn a_foreign_quorum_queue_is_rejected_although_the_checks_of_the_broker_are_relaxed() {
+    let server = RabbitServer::start();
+    server.evaluate("application:set_env(rabbit, quorum_relaxed_checks_on_redeclaration, true).");
+    let mut exchange = TestExchange::at(&server.url()).await;
+    let quorum = [("x-queue-type", text("quorum"))];
+    create_queue(&exchange, "billing", QueueDeclareOptions::durable(), quorum).await;
+    assert_rejected(exchange.source("billing"), &["`externally_managed`"]).await;
+}
+
+#[tokio::test]
+async fn a_queue_that_the_library_has_created_with_other_options_is_accepted() {
+    type Options = fn(RabbitMqSubscription) -> RabbitMqSubscription;
+    let changes: [(Options, Options); 3] = [
+        (RabbitMqSubscription::classic, identity),
+        (identity, RabbitMqSubscription::classic),
+        (RabbitMqSubscription::in_order, identity),
+    ];
+    for (before, after) in changes {
+        let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+        let (log, _guard) = Log::begin();
+        for options in [before, after] {
+            assert_starts(options(exchange.source("billing")), &exchange, &payments).await;
+        }
+        assert_eq!(log.with("exists with other properties").len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_foreign_queue_that_the_user_may_not_inspect_is_accepted() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let server = exchange.server.clone().unwrap();
+    let url = server.url_with_permissions("blind", ["billing[.]", ".*", ".*"]);
+    let quorum = [("x-queue-type", text("quorum"))];
+    create_queue(&exchange, "billing", QueueDeclareOptions::durable(), quorum).await;
+    assert_starts(exchange.source_at(&url, "billing"), &exchange, &payments).await;
+}
+
+async fn assert_starts(
+    source: RabbitMqSubscription,
+    exchange: &TestExchange,
+    payments: &Payments<Sqlite>,
+) {
+    let before = payments.handled().await;
+    let running = Running::start(source, payments.consumer("billing", settings(1)).await);
+    exchange.publish(&before.to_string(), &paid("tea")).await;
+    payments.until_handled(before + 1).await;
+    running.end().await;
+}
+
 /// RabbitMQ 3 would deliver the message for ever, and RabbitMQ 4 would drop it.
 #[tokio::test]
 async fn an_existing_queue_needs_no_delivery_limit_and_no_dead_letter_exchange() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
-    let (log, _guard) = Log::begin();
     let quorum = Some(("x-queue-type", text("quorum")));
     create_queue(&exchange, "billing", QueueDeclareOptions::durable(), quorum).await;
     let consumer = payments.consumer("billing", settings(1)).await;
-    exchange.create_queues("billing", consumer).await;
-    assert_eq!(log.with("exists with other properties").len(), 1);
+    let running = Running::start(exchange.source("billing").externally_managed(), consumer);
+    exchange.until_consumed("billing").await;
+    running.end().await;
 
     exchange.publish("one", &paid("tea")).await;
     for _ in 0..20 {
@@ -180,7 +257,7 @@ async fn an_existing_queue_needs_no_delivery_limit_and_no_dead_letter_exchange()
         .await;
     }
     let consumer = payments.consumer("billing", settings(1)).await;
-    let running = Running::start(exchange.source("billing"), consumer);
+    let running = Running::start(exchange.source("billing").externally_managed(), consumer);
     let reason = &exchange.dead_letter().await.headers["x-idempotent-reason"];
     assert!(reason.contains("delivered 20 times"), "{reason}");
     running.end().await;
