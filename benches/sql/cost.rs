@@ -30,6 +30,7 @@ const BARE_AGAIN: Variant = Variant::new("bare_again", "/bare");
 const BY_HAND: Variant = Variant::new("by_hand", "/by_hand");
 const LEASED: Variant = Variant::new("leased", "/leased");
 const TRANSACTION: Variant = Variant::new("transaction", "/transactional");
+const RPC: Variant = Variant::new("rpc", "/rpc");
 const SEA_ORM: [Variant; 2] = [
     Variant::new("bare", "/orm_bare"),
     Variant::new("transaction", "/orm_transactional"),
@@ -41,6 +42,7 @@ pub(crate) async fn on_postgres(url: &str) {
     for in_flight in [1, 8] {
         let variants = [BARE, BARE_AGAIN, TRANSACTION, LEASED];
         compare("postgres", &app, &variants, in_flight).await;
+        compare("postgres_rpc", &app, &[TRANSACTION, RPC], in_flight).await;
         compare("postgres_sea_orm", &app, &SEA_ORM, in_flight).await;
     }
 }
@@ -49,6 +51,7 @@ pub(crate) async fn on_sqlite() {
     let (_directory, pool) = service::sqlite_file().await;
     let app = service::sqlite(pool).await;
     compare("sqlite", &app, &[BARE, BARE_AGAIN, TRANSACTION], 1).await;
+    compare("sqlite_rpc", &app, &[TRANSACTION, RPC], 1).await;
     compare("sqlite_sea_orm", &app, &SEA_ORM, 1).await;
 }
 

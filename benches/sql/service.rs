@@ -14,7 +14,9 @@ use axum::{
     routing::post,
 };
 use bytes::Bytes;
-use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, SqliteStore, Tx, idempotent};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, PostgresStore, SqliteStore, Subject, Tx, idempotent,
+};
 use sea_orm::{DatabaseConnection, TransactionTrait as _};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -65,6 +67,22 @@ macro_rules! handlers {
                 (StatusCode::CREATED, Json(order))
             }
 
+            /// Passes the key and the body to an RPC, as a server of JSON-RPC would.
+            async fn rpc(
+                Extension(runtime): Extension<IdempotencyRuntime>,
+                headers: HeaderMap,
+                Json(order): Json<Order>,
+            ) -> Created {
+                let work = async |order: Order, mut tx: Tx<$database>| {
+                    let insert = sqlx::query(INSERT).bind(&order.item);
+                    insert.execute(&mut *tx).await.map(|_| order)
+                };
+                let key = headers["idempotency-key"].to_str().expect("ASCII");
+                let user = Subject::new("ann");
+                let call = runtime.handle_rpc_in_transaction("Order", &user, key, order, work);
+                (StatusCode::CREATED, Json(call.await.expect("a commit")))
+            }
+
             async fn orm_bare(db: State<DatabaseConnection>, Json(order): Json<Order>) -> Created {
                 let tx = db.begin().await.expect("a transaction");
                 order::insert(&tx, &order.item).await;
@@ -91,6 +109,7 @@ macro_rules! handlers {
                     .route("/bare", post(bare))
                     .route("/leased", post(leased))
                     .route("/transactional", post(transactional))
+                    .route("/rpc", post(rpc))
                     .route("/orm_bare", post(orm_bare).with_state(pool.clone().into()))
                     .route("/orm_transactional", post(orm_transactional))
                     .route("/slow/{millis}", post(slow))

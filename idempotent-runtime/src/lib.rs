@@ -235,6 +235,7 @@ pub mod workflow;
 mod journal;
 pub mod rpc;
 pub mod once;
+mod driver;
 
 #[cfg(feature = "messages")]
 pub mod messages;
@@ -251,6 +252,7 @@ mod telemetry;
 mod verdict;
 mod record;
 mod key;
+mod json;
 mod settings;
 #[cfg(any(
     feature = "nats",

@@ -2,17 +2,15 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use axum::http::StatusCode;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     clock::FOREVER,
-    detached::Detached,
-    engine::{Admission, Engine, Lease, Policy, Rejection, Request, StoreClaim, admit},
-    error::describe_json_error,
-    key::{Comparison, Fingerprint, Part, Scope, StorageKey},
+    driver::{Outcome, run_or_replay},
+    engine::{Engine, Policy, Rejection, Request, StoreClaim},
+    json::Comparison,
+    key::{Fingerprint, Part, Scope},
 };
 
 /// Work that runs once for its key: see
@@ -76,14 +74,13 @@ where
             Arc::new(StoreClaim),
         );
         Box::pin(async move {
-            match admit(&request).await {
-                // `Detached` lets the work finish even if this future is dropped.
-                Admission::Run(lease) => Detached::new(run(request, lease, self.work)).await,
-                Admission::Replay(record) => {
-                    read(key, record.body()).ok_or(OnceError::ResultUnavailable)
-                }
-                Admission::Reject(Rejection::InFlight) => Err(OnceError::StillRunning),
-                Admission::Reject(_) => Err(OnceError::StoreUnavailable),
+            match run_or_replay(request, None, self.work).await {
+                Outcome::Ran(value) | Outcome::Replayed(value) => Ok(value),
+                Outcome::Failed(error) => Err(OnceError::Failed(error)),
+                Outcome::Rejected(Rejection::InFlight) => Err(OnceError::StillRunning),
+                Outcome::Rejected(Rejection::NameTooLong) => Err(OnceError::KeyTooLong),
+                Outcome::Rejected(_) => Err(OnceError::StoreUnavailable),
+                Outcome::ResultUnavailable => Err(OnceError::ResultUnavailable),
             }
         })
     }
@@ -96,66 +93,8 @@ fn scope(name: &str) -> Scope {
 }
 
 #[cfg(feature = "operator")]
-pub(crate) fn storage_key(name: &str) -> StorageKey {
+pub(crate) fn storage_key(name: &str) -> crate::key::StorageKey {
     scope(name).digest(None)
-}
-
-async fn run<T: Serialize + DeserializeOwned, E, Fut: Future<Output = Result<T, E>>>(
-    request: Arc<Request>,
-    mut lease: Lease,
-    work: impl FnOnce() -> Fut,
-) -> Result<T, OnceError<E>> {
-    let value = match work().await {
-        Ok(value) => value,
-        Err(error) => {
-            lease.release().await;
-            return Err(OnceError::Failed(error));
-        }
-    };
-    let stored = store(&request, lease, value).await;
-    stored.ok_or(OnceError::ResultUnavailable)
-}
-
-/// Stores the result of the work as JSON. The first caller also gets the value as read back from
-/// this JSON, so a type that does not survive storing fails in its first test.
-pub(crate) async fn store<T: Serialize + DeserializeOwned>(
-    request: &Request,
-    mut lease: Lease,
-    value: T,
-) -> Option<T> {
-    lease.record_success(StatusCode::OK, Box::default());
-    let limit = request.engine.settings.max_response_bytes;
-    let json = serde_json::to_vec(&value)
-        .ok()
-        .filter(|json| json.len() <= limit)
-        .map(Bytes::from);
-    match lease.complete(json.clone()).await {
-        // This run had lost its claim, and another one has succeeded first.
-        Ok(Some(first)) => read(request.key, first.body()),
-        _ => read(request.key, json.as_ref()),
-    }
-}
-
-/// Returns `None`, and logs why, if the result is not available.
-pub(crate) fn read<T: DeserializeOwned>(key: StorageKey, json: Option<&Bytes>) -> Option<T> {
-    let Some(json) = json else {
-        tracing::error!(
-            %key,
-            "the result of `once` or `handle_rpc` was not stored: check whether the store was full \
-             or slow when the work ended. Otherwise return a value that can be written as JSON \
-             within `max_response_bytes`"
-        );
-        return None;
-    };
-    let result = serde_json::from_slice(json).inspect_err(|error| {
-        tracing::error!(
-            %key,
-            error = %describe_json_error(error),
-            "the result of `once` or `handle_rpc` cannot be read back from its JSON: change its \
-             type so that it can"
-        );
-    });
-    result.ok()
 }
 
 /// Why [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once) returned no result.
@@ -163,7 +102,8 @@ pub(crate) fn read<T: DeserializeOwned>(key: StorageKey, json: Option<&Bytes>) -
 #[non_exhaustive]
 pub enum OnceError<E> {
     /// The work has failed with this error. Its key is free, so the next call runs the work again.
-    /// That can be a call that is already waiting.
+    /// That can be a call that is already waiting. If this call had lost its claim, and another one
+    /// has succeeded meanwhile, you get that result instead of this error.
     #[error("{0}")]
     Failed(E),
     /// The work has no result yet. Either another call is still running it, or the store failed
@@ -175,8 +115,11 @@ pub enum OnceError<E> {
     #[error("this call did not run the work: the store cannot be used, or too many handlers run")]
     StoreUnavailable,
     /// The work has succeeded, but its result is too large, did not fit into the store, or cannot
-    /// be written as JSON and read back. The work does not run again before the end of its
-    /// retention.
+    /// be written as JSON and [read back unchanged](crate::guide::rpc#inputs-and-results). The work
+    /// does not run again before the end of its retention.
     #[error("the work has succeeded, but its result is not available")]
     ResultUnavailable,
+    /// This call did not run the work, because its key has more than 64 KiB.
+    #[error("the key of `once` has more than 64 KiB: use an id or a digest as the key")]
+    KeyTooLong,
 }

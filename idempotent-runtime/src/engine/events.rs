@@ -29,6 +29,15 @@ pub(super) fn store_failed(
     );
 }
 
+pub(super) fn name_too_long(request: &Request) {
+    log!(
+        error,
+        request,
+        "a request is rejected, because its subject or its key has more than 64 KiB: use an id or \
+         a digest instead"
+    );
+}
+
 pub(super) fn slow_release(request: &Request) {
     log!(
         info,

@@ -73,6 +73,7 @@ use self::{
 #[cfg(feature = "_sql")]
 use crate::store::{SqlDatabase, TransactionStore};
 use crate::{
+    error::StoreError,
     key::{Fingerprint, Payloads, Scope, StorageKey},
     record::{Record, Token},
     settings::{OnStoreFailure, Settings},
@@ -196,6 +197,8 @@ pub(crate) enum Rejection {
     TransactionFailed,
     /// The maximum number of handlers is running, in total or for this caller.
     Overloaded,
+    /// The subject, or the key of `once`, is longer than any real one.
+    NameTooLong,
     ShuttingDown,
 }
 
@@ -283,6 +286,16 @@ impl Engine {
     pub(crate) fn handler_database<DB: SqlDatabase>(&self) -> Option<TransactionStore<DB>> {
         let mut stores = self.stores_without_breakers.iter().rev();
         stores.find_map(TransactionStore::of)
+    }
+
+    /// True if any store has an entry under this key, so that a request with the key is a retry.
+    pub(crate) async fn has_entry(&self, key: &StorageKey) -> Result<bool, StoreError> {
+        for store in &*self.stores {
+            if store.get(key).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// How many handlers run now, whether or not their clients still wait.

@@ -16,7 +16,8 @@ use serde_json::Value;
 
 use crate::{
     error::{Error, ErrorKind},
-    key::{ParsedKey, Subject, json_digest},
+    json::json_digest,
+    key::{ParsedKey, Subject},
 };
 
 /// The value of the option `subject`, which names the caller.

@@ -68,6 +68,7 @@ const MIDDLEWARE_TIMEOUT: Duration = Duration::from_secs(30);
 ///   first request.
 /// - **If a handler hangs, its middleware keeps holding its lock**, so set a timeout on each call
 ///   that the handler makes.
+/// - This layer [does not help the method of an RPC](crate::guide::rpc#cancellation).
 ///
 /// This layer makes no route idempotent. It works with [`#[idempotent]`](macro@crate::idempotent)
 /// and with [`IdempotencyLayer`](crate::IdempotencyLayer), and needs no runtime of its own. It does

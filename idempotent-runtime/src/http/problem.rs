@@ -428,6 +428,7 @@ fn describe_rejection(rejection: Rejection, reused_status: Option<StatusCode>) -
                 may still finish. Send this one again, with the same key if it has one."
                 .to_owned(),
         },
+        Rejection::NameTooLong => Problem::CallerUnidentified.describe("", None),
         Rejection::Overloaded => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "overloaded",

@@ -16,9 +16,10 @@ use super::{
 use crate::{
     body::has_content_type,
     engine::{KeyHolder, Rejection, Request},
+    json::{Comparison, is_json},
     key::{
-        self, Comparison, Fingerprint, IdempotencyKey, Identity, KeySource, ParsedKey, Part, Scope,
-        Subject, is_json, is_repeated, without_names,
+        self, Fingerprint, IdempotencyKey, Identity, KeySource, ParsedKey, Part, Scope, Subject,
+        is_repeated, without_names,
     },
     runtime::Runtime,
     telemetry::{metrics::RouteMetrics, warnings::Warning},

@@ -92,6 +92,7 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
             runtime: Arc::clone(runtime),
             transaction: Arc::clone(&transaction) as _,
             finishing_layers: FinishingLayers::of(&parts.extensions),
+            route: parts.extensions.get().cloned(),
         });
         let make_tx = Box::new(move || transaction.tx());
         let has_transaction = HasTransaction(Arc::clone(runtime));

@@ -225,7 +225,10 @@ async fn run(
     };
     let draft = match opened {
         Ok(draft) => draft,
-        Err(response) => {
+        Err(mut response) => {
+            // The handler may pass on the response of another service, but this one is no replay.
+            let replay_header = &keyed.runtime.settings.replay_header;
+            response.headers_mut().remove(replay_header);
             let claim = lease.running_claim();
             return match lease.release().await {
                 Some(record) => replay(&record),

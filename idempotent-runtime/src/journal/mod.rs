@@ -13,11 +13,16 @@
 
 pub(crate) mod id;
 mod rules;
+mod step;
 
-use std::{fmt, mem, time::Duration};
+use std::{fmt, time::Duration};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
+pub use self::step::StepKind;
+pub(crate) use self::step::{SharedStep, Step, StepState};
+use self::step::{read_steps, write_steps};
 use crate::{
     clock::{self, UnixMillis},
     error::StoreError,
@@ -61,7 +66,7 @@ pub(crate) struct Journal {
 pub(crate) struct Content {
     format: u32,
     #[serde(serialize_with = "write_steps", deserialize_with = "read_steps")]
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<SharedStep>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<Owner>,
     /// Replaces the number of the week in new provider keys, after an operator has given up the old
@@ -226,112 +231,6 @@ pub(crate) struct FailureReport<'a> {
     pub(crate) park_reason: Option<ParkReason>,
 }
 
-/// The kinds of steps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum StepKind {
-    /// A call to another service: [`Steps::call`](crate::workflow::Steps::call).
-    Call,
-    /// A database transaction: `Steps::transaction`.
-    Transaction,
-    /// A value that was read: [`Steps::value`](crate::workflow::Steps::value).
-    Value,
-    /// A wait: [`Steps::wait`](crate::workflow::Steps::wait) or
-    /// [`Steps::wait_for_payment`](crate::workflow::Steps::wait_for_payment).
-    Wait,
-    /// A handler without a workflow, whose outcome is unknown. Operators see it as one step with
-    /// the name `run`.
-    Run,
-}
-
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(Debug))]
-pub(crate) struct Step {
-    pub(crate) kind: StepKind,
-    pub(crate) name: String,
-    /// Empty in a closed journal, and if an earlier version has stored a step that is no call.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) input_digest: String,
-    /// The salt that the journal had at the first try.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) salt: Option<u128>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) first_try: Option<UnixMillis>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) last_try: Option<UnixMillis>,
-    /// How long the provider remembers the key. 0 once the step has ended, like the margin.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) key_lifetime_ms: i64,
-    /// How long a try can still take effect after it began.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) margin_ms: i64,
-    /// The time from the first try of a wait until its checks are late.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) late_after_ms: i64,
-    pub(crate) state: StepState,
-}
-
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[cfg_attr(test, derive(Debug))]
-pub(crate) enum StepState {
-    InDoubt,
-    Waiting,
-    Skipped,
-    /// JSON in a string, so that no result can make the journal unreadable.
-    Result(String),
-}
-
-impl Step {
-    /// The key lifetime of a call that is idempotent by itself.
-    pub(crate) const SAFE_TO_REPEAT: i64 = i64::MAX;
-
-    pub(crate) fn new(kind: StepKind, name: &str) -> Self {
-        Self {
-            kind,
-            name: name.to_owned(),
-            input_digest: String::new(),
-            salt: None,
-            first_try: None,
-            last_try: None,
-            key_lifetime_ms: 0,
-            margin_ms: 0,
-            late_after_ms: 0,
-            state: StepState::InDoubt,
-        }
-    }
-
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.state == StepState::InDoubt
-    }
-
-    pub(crate) fn has_ended(&self) -> bool {
-        matches!(self.state, StepState::Skipped | StepState::Result(_))
-    }
-}
-
-/// Leaves out a `last_try` that equals its `first_try`. The last step keeps it, because there a
-/// missing time means "now".
-fn write_steps<S: Serializer>(steps: &[Step], serializer: S) -> Result<S::Ok, S::Error> {
-    let mut steps = steps.to_vec();
-    for step in steps.iter_mut().rev().skip(1) {
-        if step.last_try == step.first_try {
-            step.last_try = None;
-        }
-    }
-    steps.serialize(serializer)
-}
-
-fn read_steps<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Step>, D::Error> {
-    let mut steps = Vec::<Step>::deserialize(deserializer)?;
-    for step in steps.iter_mut().rev().skip(1) {
-        step.last_try = step.last_try.or(step.first_try);
-    }
-    Ok(steps)
-}
-
 /// What the record that closes a journal keeps of it. The input, the digests of the steps and the
 /// last error are not kept.
 #[derive(Serialize, Deserialize)]
@@ -342,7 +241,7 @@ pub(crate) struct ClosedContent {
     pub(crate) is_cancelled: bool,
     pub(crate) opened_at: UnixMillis,
     #[serde(serialize_with = "write_steps", deserialize_with = "read_steps")]
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<SharedStep>,
 }
 
 impl ClosedContent {
@@ -439,8 +338,11 @@ impl Journal {
         self.written_at = now;
         self.read_at = now;
         for step in &mut self.content.steps {
-            step.first_try.get_or_insert(now);
-            step.last_try.get_or_insert(now);
+            if step.first_try.is_none() || step.last_try.is_none() {
+                let step = step.make_mut();
+                step.first_try.get_or_insert(now);
+                step.last_try.get_or_insert(now);
+            }
         }
     }
 
@@ -470,7 +372,7 @@ impl Journal {
                     workflow: workflow.name.clone(),
                     due_in: self.due_in(),
                 }),
-            content: self.to_lines().into(),
+            content: self.to_lines(),
             opened_at: self.opened_at,
             stuck_since: self.stuck_since(),
             written_at: self.written_at,
@@ -479,28 +381,39 @@ impl Journal {
     }
 
     /// The JSON, after its summary if it needs one. There, the input and the results are empty.
-    fn to_lines(&self) -> Vec<u8> {
-        let json = self.to_json();
-        if json.len() <= MAX_LISTED_DATA_BYTES {
-            return json;
+    fn to_lines(&self) -> Bytes {
+        let Content {
+            steps, workflow, ..
+        } = &self.content;
+        let input_bytes = workflow.as_ref().map_or(0, |workflow| workflow.input.len());
+        let data_bytes = input_bytes + steps.iter().map(SharedStep::result_bytes).sum::<usize>();
+        let mut lines = Vec::with_capacity(data_bytes + 256 * (steps.len() + 2));
+        // Serializing strings and integers cannot fail.
+        if data_bytes > MAX_LISTED_DATA_BYTES {
+            drop(serde_json::to_writer(&mut lines, &self.summary()));
+            lines.push(b'\n');
         }
-        let mut summary = self.content.clone();
-        let input = summary
-            .workflow
-            .iter_mut()
-            .map(|workflow| &mut workflow.input);
-        let results = summary
-            .steps
-            .iter_mut()
-            .filter_map(|step| match &mut step.state {
-                StepState::Result(json) => Some(json),
-                _ => None,
-            });
-        let omitted: usize = input.chain(results).map(|json| mem::take(json).len()).sum();
-        if omitted <= MAX_LISTED_DATA_BYTES {
-            return json;
+        drop(serde_json::to_writer(&mut lines, &self.content));
+        // A store in memory would keep the spare capacity too, without counting it.
+        lines.into_boxed_slice().into()
+    }
+
+    fn summary(&self) -> Content {
+        let content = &self.content;
+        let mut workflow = content.workflow.clone();
+        if let Some(workflow) = &mut workflow {
+            workflow.input.clear();
         }
-        [serde_json::to_vec(&summary).unwrap_or_default(), json].join(&b'\n')
+        Content {
+            steps: content
+                .steps
+                .iter()
+                .map(|step| step.summary().clone())
+                .collect(),
+            label: content.label.clone(),
+            workflow,
+            ..*content
+        }
     }
 
     pub(crate) fn to_json(&self) -> Vec<u8> {
@@ -521,9 +434,11 @@ impl Journal {
             steps: self.content.steps.clone(),
         };
         for step in &mut closed.steps {
-            step.input_digest.clear();
+            step.make_mut().input_digest.clear();
         }
-        serde_json::to_string(&closed).unwrap_or_default()
+        let mut json = serde_json::to_string(&closed).unwrap_or_default();
+        json.shrink_to_fit();
+        json
     }
 
     pub(crate) fn entry_version(&self) -> EntryVersion {
@@ -649,12 +564,16 @@ impl Journal {
 
     /// Returns the last step if it is a wait without a result.
     pub(crate) fn waiting_step(&self) -> Option<&Step> {
-        let last = self.content.steps.last();
-        last.filter(|step| step.state == StepState::Waiting)
+        self.last_step()
+            .filter(|step| step.state == StepState::Waiting)
+    }
+
+    fn last_step(&self) -> Option<&Step> {
+        self.content.steps.last().map(|step| &**step)
     }
 
     pub(crate) fn step_in_doubt(&self) -> Option<&Step> {
-        self.content.steps.last().filter(|step| step.is_in_doubt())
+        self.last_step().filter(|step| step.is_in_doubt())
     }
 
     pub(crate) fn is_owned_by(&self, token: Token) -> bool {

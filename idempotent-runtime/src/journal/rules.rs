@@ -231,7 +231,7 @@ impl Journal {
             self.count_result();
         }
         self.content.steps.truncate(position);
-        self.content.steps.extend(step);
+        self.content.steps.extend(step.map(Into::into));
     }
 
     /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run,
@@ -292,6 +292,7 @@ impl Journal {
             && step.first_try > now
             && step.key_lifetime_ms != Step::SAFE_TO_REPEAT
         {
+            let step = step.make_mut();
             step.key_lifetime_ms = 0;
             step.first_try = None;
             step.last_try = None;
@@ -435,7 +436,7 @@ impl Journal {
         let Some(step) = last.filter(|step| step.state != StepState::Skipped) else {
             return false;
         };
-        step.state = StepState::Result(json);
+        step.make_mut().state = StepState::Result(json);
         self.make_due();
         true
     }

@@ -47,7 +47,8 @@ impl Subject {
     /// If the name is blank, is the text `null` or `""`, or joins nothing but missing values, as
     /// `null:null` and `:` do, the request counts as having no subject. Missing JSON values are
     /// formatted that way, so these names identify nobody. If users can choose such a name,
-    /// identify them by their ids instead.
+    /// identify them by their ids instead. A new request is also rejected if the name has more than
+    /// 64 KiB.
     pub fn new(name: impl fmt::Display) -> Self {
         Self(name.to_string().into())
     }

@@ -21,7 +21,7 @@ pub use self::{
 };
 pub(crate) use self::{
     caller::{Identity, is_repeated},
-    fingerprint::{Comparison, Payloads, is_json, json_digest},
+    fingerprint::Payloads,
     idempotency_key::{KeySource, ParsedKey, is_random_uuid, parse, reject_placeholder},
     storage_key::{Namespace, Part, Scope, without_names},
 };

@@ -114,6 +114,9 @@ pub(crate) struct Scope {
 /// request could get the storage key that a different request had before the change.
 const LAYOUT_VERSION: u8 = 1;
 
+/// The limit for a subject, and for the key of `once`.
+const MAX_NAME_BYTES: usize = 64 << 10;
+
 impl Scope {
     pub(crate) fn new() -> Self {
         // Long enough for a usual key.
@@ -171,6 +174,12 @@ impl Scope {
 
     pub(crate) fn subject(&self) -> Option<&str> {
         first_text(&self.caller, Part::Subject)
+    }
+
+    /// True if the subject or the key of `once` is too long for a new request.
+    pub(crate) fn has_long_name(&self) -> bool {
+        let has_long_subject = || self.subject().is_some_and(|it| it.len() > MAX_NAME_BYTES);
+        self.key.len() > MAX_NAME_BYTES || self.caller.len() > MAX_NAME_BYTES && has_long_subject()
     }
 
     /// The bytes that identify the caller. `None` in a shared scope, and for the work of `once`.

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     database::{Database, Statement, Value, statement},
+    key_search::KeySearch,
     message::Message,
     outbox::{MAX_BODY_SIZE, Outbox, body_too_large},
     outcome::{Failure, Outcome},
@@ -26,8 +27,9 @@ use crate::{
 
 /// Leases the messages that are due, so that other replicas do not publish them too. Parameters:
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the relay, `$4` the
-/// length of the lease, `$5` the maximum size of all bodies, `$6` the [`Leases::next_key`], `$7`
-/// [`SUSPECT_CRASHES`], `$8` the reason for a takeover, `$9` the maximum size of one body.
+/// length of the lease, `$5` the maximum size of all bodies, `$6` the `Search::first_key`, `$7`
+/// [`SUSPECT_CRASHES`], `$8` the reason for a takeover, `$9` the maximum size of one body, `$10` the
+/// `Search::active_keys`.
 const LEASE: Statement = statement!("lease.sql" in "sql");
 const RENEW: Statement = statement!("renew.sql" in "sql");
 const WRITE_CRASHES: Statement = Statement::common(include_str!("sql/write_crashes.sql"));
@@ -58,9 +60,7 @@ pub(super) struct Leases<DB: SqlDatabase> {
     relay_id: Token,
     length: Duration,
     next_renewal: Instant,
-    /// If the oldest messages cannot fill a batch, the search for other ordering keys starts here.
-    /// The start moves after each full batch, so that every key gets its turn.
-    next_key: String,
+    key_search: KeySearch,
     /// The messages that are being published, by the id of their row.
     running: BTreeMap<i64, Running>,
     /// The suspects that wait for their turn.
@@ -96,7 +96,7 @@ impl<DB: SqlDatabase> Leases<DB> {
             relay_id: Token::unique(),
             length,
             next_renewal: clock::now(),
-            next_key: String::new(),
+            key_search: KeySearch::new(),
             running: BTreeMap::new(),
             suspects: BTreeMap::new(),
             published: Vec::new(),
@@ -138,23 +138,26 @@ impl<DB: SqlDatabase> Leases<DB> {
             self.relay_id = Token::unique();
             self.next_renewal = clock::after(self.length / 3);
         }
+        let search = self.key_search.begin(limit);
         let values = [
             Value::Text(self.outbox.namespace.as_str()),
             Value::Number(limit.into()),
             Value::Bytes(self.relay_id.as_bytes()),
             Value::Time(self.length),
             Value::Number(MAX_BATCH_SIZE.into()),
-            Value::Text(&self.next_key),
+            Value::OptionalText(search.first_key.as_deref()),
             Value::Number(SUSPECT_CRASHES),
             Value::Text(TAKEOVER),
             Value::Number(MAX_BODY_SIZE.into()),
+            Value::Text(&search.active_keys),
         ];
         let mut rows = self
             .database()
             .write(LEASE, &values, DB::fetch::<OutboxRow>)
             .await?;
         rows.sort_unstable_by_key(|row| row.id);
-        self.next_key = next_key(&rows, &self.next_key, limit).unwrap_or_default();
+        let keys = rows.iter().map(OutboxRow::ordering_key);
+        self.key_search.end(search, keys, limit);
         if rows.is_empty() {
             return Ok(None);
         }
@@ -213,6 +216,9 @@ impl<DB: SqlDatabase> Leases<DB> {
     /// Keeps the outcome of a message for [`write_outcomes`](Self::write_outcomes).
     pub(super) fn finish(&mut self, id: i64, outcome: &Outcome) -> Option<Message> {
         let Running { message, .. } = self.running.remove(&id)?;
+        if let Some(key) = &message.ordering_key {
+            self.key_search.add_active_key(key);
+        }
         match outcome {
             Ok(()) => self.published.push(id),
             Err(failure) => self.fail(id, &message, failure, 0),
@@ -349,20 +355,6 @@ pub(super) fn exceed(
     sizes.sum::<u64>() > u64::from(batches) * full
 }
 
-/// Where the search that has started at `first_key` continues. `None` if it starts over.
-fn next_key(rows: &[OutboxRow], first_key: &str, limit: u16) -> Option<String> {
-    if rows.len() < limit.into() {
-        return None;
-    }
-    // The search has added the newest messages of the batch.
-    let key = rows
-        .iter()
-        .filter_map(|row| row.message.as_ref().ok()?.ordering_key.as_deref())
-        .rfind(|key| *key >= first_key)?;
-    // The first string after `key` that PostgreSQL can store.
-    Some(format!("{key}\u{1}"))
-}
-
 /// A row of the table `outbox_messages`.
 struct OutboxRow {
     id: i64,
@@ -370,6 +362,12 @@ struct OutboxRow {
     crashes: i64,
     /// An error if a column has a value of the wrong type, which SQLite allows.
     message: sqlx::Result<StoredMessage>,
+}
+
+impl OutboxRow {
+    fn ordering_key(&self) -> Option<&str> {
+        self.message.as_ref().ok()?.ordering_key.as_deref()
+    }
 }
 
 struct StoredMessage {

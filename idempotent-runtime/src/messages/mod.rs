@@ -50,6 +50,7 @@ mod relay;
 mod in_process_bus;
 mod relay_loop;
 mod lease;
+mod key_search;
 mod publisher;
 mod failed_event;
 mod outbox;

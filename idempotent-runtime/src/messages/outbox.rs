@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, OneLine},
+    json::{self, WriteError},
     key::Namespace,
     store::{
         Migration, SqlDatabase, Table,
@@ -41,6 +42,10 @@ const INSERT_FROM_TEXT: Statement = statement!("insert_from_text.sql" in "sql");
 /// Returns the ids of the old messages among the first [`MAX_OLD_MESSAGES`].
 const OLD_MESSAGE_IDS: Statement = statement!("old_message_ids.sql" in "sql");
 const MAX_OLD_MESSAGES: u16 = 10_000;
+/// The limit for the names and the values of all headers of a new message.
+const MAX_HEADER_BYTES: usize = 1 << 20;
+/// PostgreSQL cannot index much more.
+const MAX_ORDERING_KEY_BYTES: usize = 2 << 10;
 /// A relay must renew its leases while handlers use the whole pool. Otherwise another relay would
 /// publish the same messages. It needs one connection for that, and one for its maintenance.
 const SPARE_CONNECTIONS: u32 = 2;
@@ -180,8 +185,13 @@ impl<DB: SqlDatabase> Outbox<DB> {
         transaction: &mut DB::Connection,
         event: &E,
     ) -> sqlx::Result<String> {
-        let message =
-            Message::from_event(event).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let body = json::write(event, MAX_BODY_SIZE as usize).map_err(|error| {
+            sqlx::Error::Encode(match error {
+                WriteError::TooLarge => body_too_large().into_error().into(),
+                WriteError::Unserializable(error) => error.into(),
+            })
+        })?;
+        let message = Message::with_new_id(E::TYPE, body);
         self.publish_message(transaction, &message).await?;
         Ok(message.id)
     }
@@ -192,7 +202,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// # Errors
     ///
     /// The same errors as [`publish`](Self::publish). Also an error if the message id, the event
-    /// type or the name of a header is empty, longer than 255 bytes or has control characters.
+    /// type or the name of a header is empty, longer than 255 bytes or has control characters, if
+    /// the headers have more than 1 MiB in total, or if the ordering key has more than 2 KiB.
     pub async fn publish_message(
         &self,
         transaction: &mut DB::Connection,
@@ -269,9 +280,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ///
     /// # Errors
     ///
-    /// [`InvalidArgument`](ErrorKind::InvalidArgument): the message id, the event type or the name
-    /// of a header is empty, longer than 255 bytes or has control characters, or the body is larger
-    /// than 64 MiB.
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument): the message breaks a limit of
+    /// [`publish_message`](Self::publish_message).
     /// [`Store`](ErrorKind::Store): the database was down at start-up, so the table has not been
     /// checked yet. This call starts the check, so try again.
     pub fn statement(&self, message: &Message) -> Result<OutboxStatement, Error> {
@@ -361,9 +371,30 @@ async fn has_transaction<DB: SqlDatabase>(connection: &mut DB::Connection) -> sq
     Ok(false)
 }
 
+/// The relay does not check the size of the headers and of the ordering key, so that it still
+/// publishes every message that is stored.
 fn check(message: &Message) -> Outcome {
     if message.body.len() as u64 > MAX_BODY_SIZE.into() {
         return Err(body_too_large());
+    }
+    let headers = message.headers.iter();
+    if headers
+        .map(|(name, value)| name.len() + value.len())
+        .sum::<usize>()
+        > MAX_HEADER_BYTES
+    {
+        return Err(Failure::permanent(
+            "the headers have more than 1 MiB in total: move the data into the body",
+        ));
+    }
+    if message
+        .ordering_key
+        .as_ref()
+        .is_some_and(|key| key.len() > MAX_ORDERING_KEY_BYTES)
+    {
+        return Err(Failure::permanent(
+            "the ordering key has more than 2 KiB: use an id or a digest instead",
+        ));
     }
     message.check()
 }

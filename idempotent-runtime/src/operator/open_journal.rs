@@ -9,7 +9,7 @@ use std::{
 use crate::{
     clock::{self, UnixMillis},
     error::{Error, ErrorKind, StoreError},
-    journal::{Journal, JournalLabel, ParkReason, Step, StepKind, StepState},
+    journal::{Journal, JournalLabel, ParkReason, SharedStep, Step, StepKind, StepState},
     key::StorageKey,
     record::Token,
     store::Entry,
@@ -236,9 +236,9 @@ pub(super) fn recorded_steps(
     namespace: &str,
     id: StorageKey,
     opened_at: UnixMillis,
-    steps: &[Step],
+    steps: &[SharedStep],
 ) -> Vec<RecordedStep> {
-    let recorded = |(position, step): (usize, &Step)| {
+    let recorded = |(position, step): (usize, &SharedStep)| {
         let is_skipped = step.state == StepState::Skipped;
         let decidable_at = step
             .last_try

@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use proptest::{collection::vec, prelude::*};
 
 use super::{Edit, damaged};
-use crate::key::{Comparison, Fingerprint};
+use crate::{json::Comparison, key::Fingerprint};
 
 /// The characters of RFC 2046, section 5.1.1.
 const BOUNDARY: &str = "[-0-9a-zA-Z'()+_,./:=? ]{8,69}[0-9a-z]";

@@ -80,7 +80,7 @@ prop_compose! {
             is_paused,
             ..StoredWorkflow::default()
         });
-        content.steps = steps;
+        content.steps = steps.into_iter().map(Into::into).collect();
         journal
     }
 }

@@ -8,9 +8,13 @@ use proptest::{
     sample::select,
 };
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
-use super::{Edit, damaged};
-use crate::key::{Comparison, Fingerprint, Payloads, json_digest};
+use super::{Edit, damaged, json_oracle::CanonicalJson};
+use crate::{
+    json::{Comparison, canonical_body, json_digest},
+    key::{Fingerprint, Payloads},
+};
 
 /// A JSON value with exact numbers. Equal values have only one representation.
 #[derive(Debug, Clone, PartialEq)]
@@ -202,6 +206,60 @@ proptest! {
             prop_assert_eq!(plain.compare(&lenient), Payloads::Same);
         }
     }
+}
+
+/// Texts with repeated names, broken strings and unusual numbers, which [`text`] never has.
+fn unusual_text() -> impl Strategy<Value = Vec<u8>> {
+    const STRING: &str = r#""(a|b|~|/|\\/|\\n|\\\\|\\"|\\u0061|\\u000A|\\u001F|\\ud83d|é){0,2}""#;
+    let number =
+        r"-?(0|[1-9][019]{0,3})(\.[019]{1,4})?([eE][+-]?([019]{1,2}|922337203685477580[6-9]))?";
+    let leaf = prop_oneof![number, STRING, "true|false|null"];
+    let text = leaf.prop_recursive(4, 24, 5, |inner| {
+        let field = (STRING, inner.clone()).prop_map(|(name, value)| format!("{name} : {value}"));
+        prop_oneof![
+            vec(inner, 0..5).prop_map(|items| format!("[{}]", items.join(" , "))),
+            vec(field, 0..5).prop_map(|fields| format!("{{ {} }}", fields.join(" , "))),
+        ]
+    });
+    (text, prop_oneof![9 => Just(0_usize), 1 => 124..131_usize]).prop_map(|(text, depth)| {
+        ["[".repeat(depth), text, "]".repeat(depth)]
+            .concat()
+            .into_bytes()
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn the_canonical_form_never_changes(
+        body in prop_oneof![text(), unusual_text(), damaged(text())],
+        pointers in vec("(/([012ab]|~0|~1)?){0,2}", 0..4),
+    ) {
+        let ignored: Vec<_> = pointers.iter().map(String::as_str).collect();
+        for comparison in [Comparison::Literal, Comparison::JsonValues] {
+            let canonical = canonical_body(&body, &ignored, comparison);
+            match CanonicalJson::of(&body, &ignored, comparison) {
+                Some(expected) => prop_assert_eq!(canonical, Some(expected)),
+                // Only a body with a broken string has gained a canonical form.
+                None => prop_assert!(canonical.is_none() || has_broken_string(&body)),
+            }
+        }
+    }
+
+    #[test]
+    fn the_digest_of_an_input_never_changes(json in prop_oneof![text(), unusual_text()]) {
+        let canonical = CanonicalJson::of(&json, &[], Comparison::JsonValues);
+        let expected: [u8; 32] = Sha256::digest(canonical.as_ref().unwrap_or(&json)).into();
+        prop_assert_eq!(json_digest(&json), expected);
+    }
+}
+
+fn has_broken_string(body: &[u8]) -> bool {
+    !str::from_utf8(body).is_ok_and(|text| !text.to_lowercase().contains("\\ud"))
 }
 
 #[test]

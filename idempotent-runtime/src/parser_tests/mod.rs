@@ -5,6 +5,7 @@
 
 mod key;
 mod json;
+mod json_oracle;
 mod form;
 mod record;
 #[cfg(feature = "operator")]

@@ -23,8 +23,6 @@ use tokio_util::sync::CancellationToken;
 #[cfg(not(feature = "workflow"))]
 use self::no_workflow::Registry;
 pub use self::shutdown::shutdown_signal;
-#[cfg(feature = "_sql")]
-use crate::store::{SqlDatabase, SqlStore};
 #[cfg(feature = "workflow")]
 use crate::workflow::Registry;
 use crate::{
@@ -33,11 +31,16 @@ use crate::{
     key::{Caller, Subject},
     once::RunOnce,
     protocol::Protocol,
-    rpc::{self, RpcError},
+    rpc::RunRpc,
     settings::Settings,
     store::{Encryption, MemoryStore, Store},
     telemetry::{metrics, warnings::Warnings},
     verdict::Verdict,
+};
+#[cfg(feature = "_sql")]
+use crate::{
+    store::{SqlDatabase, SqlStore},
+    transaction::Tx,
 };
 
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
@@ -164,7 +167,7 @@ impl IdempotencyRuntime {
     /// Once the work has succeeded, its `key` stays taken for `retention`. Choose a retention that
     /// is longer than the period of the job, such as 40 days for a monthly job. With zero, the next
     /// call runs the work again. The retention is capped at 100 years. After a failure the key is
-    /// free again.
+    /// free again. A key may have up to 64 KiB.
     ///
     /// The work finishes even if you drop the future that awaits it. If the process dies, the work
     /// runs again, so its effects can happen twice. The result is stored as JSON. The work must not
@@ -205,7 +208,7 @@ impl IdempotencyRuntime {
     /// Runs `work(input)` once for a client's idempotency key, and gives each retry the first
     /// result. Call this inside a gRPC or JSON-RPC method, an MCP tool or a GraphQL mutation.
     /// **Read [the guide](crate::guide::rpc) first:** it has a sample, and says what can still
-    /// happen twice.
+    /// happen twice. If the work writes to your own database, use `handle_rpc_in_transaction`.
     ///
     /// * `name` identifies the operation, such as `Pay`. Give each operation its own name. Never
     ///   change a name, or retries of earlier calls run the work again.
@@ -214,12 +217,14 @@ impl IdempotencyRuntime {
     /// * `key` is what the client has sent, for example in a `request_id` field. It is validated
     ///   like the attribute's [`key` option](macro@crate::idempotent#key).
     /// * `input` must contain everything from the client that decides the effect. It is compared
-    ///   as JSON with the input of the first call. The store gets only a salted digest of it.
+    ///   as JSON with the input of the first call. The store gets only a salted digest of it. Its
+    ///   JSON may have up to 32 MiB.
     ///
     /// An `Ok` is stored as JSON for the runtime's [`retention`](Settings::retention). An `Err` or
     /// a panic frees the key. A duplicate waits for a running call for up to the runtime's
     /// [`wait`](Settings::wait). Once the work has begun, it finishes even if you drop this future,
-    /// as a server does when its client cancels the call.
+    /// as a server does when its client cancels the call. To tell the client that a result is a
+    /// replay, use [`on_replay`](RunRpc::on_replay).
     ///
     /// The limit for each caller, encryption and the shutdown apply as they do to a handler. A call
     /// always fails closed: while the store is down, no work begins, whatever `on_store_failure`
@@ -227,23 +232,54 @@ impl IdempotencyRuntime {
     ///
     /// # Errors
     ///
-    /// See [`RpcError`].
-    pub async fn handle_rpc<I, T, E, Fut>(
+    /// See [`RpcError`](crate::rpc::RpcError).
+    pub fn handle_rpc<I, T, E, Fut>(
         &self,
         name: &'static str,
         subject: &Subject,
         key: &str,
         input: I,
         work: impl FnOnce(I) -> Fut + Send + 'static,
-    ) -> Result<T, RpcError<E>>
+    ) -> RunRpc<T, E>
     where
         I: Serialize + Send + 'static,
         T: Serialize + DeserializeOwned + Send + 'static,
         E: Send + 'static,
         Fut: Future<Output = Result<T, E>> + Send + 'static,
     {
-        let request = rpc::identify(&self.inner.engine, name, subject, key, &input)?;
-        rpc::run_or_replay(request, || work(input)).await
+        RunRpc::new(&self.inner.engine, name, subject, key, input, work)
+    }
+
+    /// Like [`handle_rpc`](Self::handle_rpc), but commits the key, the writes through the [`Tx`] and
+    /// the result together, so that a crash cannot repeat the writes. **Every `Ok` commits, and
+    /// every `Err` or panic rolls back.** [The guide](crate::guide::rpc) has a sample and the rules
+    /// for the work.
+    ///
+    /// Write the type of the closure's second argument, as in `mut tx: Tx<Postgres>`. The runtime
+    /// needs a store in a database of this kind. Before you `.await` the call, you can set its
+    /// options [`isolation`](RunRpc::isolation) and [`changes_role`](RunRpc::changes_role).
+    ///
+    /// # Errors
+    ///
+    /// See [`RpcError`](crate::rpc::RpcError).
+    #[cfg(feature = "_sql")]
+    #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
+    pub fn handle_rpc_in_transaction<DB, I, T, E, Fut>(
+        &self,
+        name: &'static str,
+        subject: &Subject,
+        key: &str,
+        input: I,
+        work: impl FnOnce(I, Tx<DB>) -> Fut + Send + 'static,
+    ) -> RunRpc<T, E, true>
+    where
+        DB: SqlDatabase,
+        I: Serialize + Send + 'static,
+        T: Serialize + DeserializeOwned + Send + 'static,
+        E: Send + 'static,
+        Fut: Future<Output = Result<T, E>> + Send + 'static,
+    {
+        RunRpc::in_transaction(&self.inner.engine, name, subject, key, input, work)
     }
 
     /// The number of handlers that run now for requests with a key, including those whose client
@@ -381,7 +417,7 @@ impl RuntimeBuilder {
     ///
     /// A handler finds only the records in its own store. If a new version of your service adds the
     /// option `transaction` to a handler or removes it, retries of earlier requests run the handler
-    /// again.
+    /// again. So does a switch between `handle_rpc` and `handle_rpc_in_transaction`.
     ///
     /// ```no_run
     /// # #[cfg(all(feature = "redis", feature = "postgres"))]

@@ -87,8 +87,8 @@ impl Steps {
         Fut: Future<Output = Result<T, E>> + Send + 'a,
     {
         Call(PendingCall {
+            requested: RequestedStep::new(self, StepKind::Call, name, input),
             steps: self,
-            requested: RequestedStep::new(StepKind::Call, name, input),
             safety,
             send: Box::new(|key| Box::pin(call(key))),
             had_no_effect: Box::new(|_| false),
@@ -223,7 +223,7 @@ impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, fa
 impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, E> {
     /// Returns the step after it was skipped or has got its result.
     async fn run(self) -> Result<CurrentStep<'a>, StepError> {
-        let mut step = CurrentStep::begin(self.steps, self.requested)?;
+        let mut step = CurrentStep::begin(self.steps, self.requested).await?;
         if step.is_replay {
             return Ok(step);
         }

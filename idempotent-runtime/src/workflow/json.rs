@@ -8,7 +8,10 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::error::describe_json_error;
+use crate::{
+    error::describe_json_error,
+    json::{self, Changed, WriteError},
+};
 
 /// Fails if the JSON is not a `W`, or has a field that `W` would drop. A newer version may have
 /// added this field, and the workflow must not continue without it.
@@ -23,16 +26,28 @@ pub(super) fn read_input<W: Serialize + DeserializeOwned>(json: &str) -> Result<
     Ok(input)
 }
 
+/// Why a journal cannot keep the result of a step.
+pub(super) enum ResultError {
+    Unwritten(WriteError),
+    Changed(Changed),
+}
+
 /// Returns the JSON of `result`, without the fields that reading it back would drop, such as an
 /// optional `null`. They would look like the fields of a newer version.
 pub(super) fn write_result<T: Serialize + DeserializeOwned>(
     result: &T,
-) -> serde_json::Result<String> {
-    let json = serde_json::to_string(result)?;
-    match serde_json::from_str::<T>(&json) {
-        Ok(read) if drops_field(&json, &read).unwrap_or(false) => serde_json::to_string(&read),
-        _ => Ok(json),
+    limit: usize,
+) -> Result<String, ResultError> {
+    let json = json::write(result, limit).map_err(ResultError::Unwritten)?;
+    // JSON that cannot be read is stored too, because a later version may read it.
+    let Ok(read) = serde_json::from_str::<T>(&json) else {
+        return Ok(json);
+    };
+    json::check_unchanged(result, &json, &read).map_err(ResultError::Changed)?;
+    if drops_field(&json, &read).unwrap_or(false) {
+        return json::write(&read, limit).map_err(ResultError::Unwritten);
     }
+    Ok(json)
 }
 
 /// True if `json` has a field that `value`, which was read from it, does not have.

@@ -14,7 +14,8 @@ use crate::{
     engine::Engine,
     error::{Error, ErrorKind, StoreError},
     journal::{IdleUntil, Journal, MAX_CONFLICTS, id, too_many_conflicts},
-    key::{Comparison, Fingerprint, Payloads, StorageKey, json_digest},
+    json::{Comparison, json_digest},
+    key::{Fingerprint, Payloads, StorageKey},
     settings::Settings,
     store::{self, Entry, Put, Store, Swap},
 };

@@ -4,36 +4,48 @@ use std::any::type_name;
 
 use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::task::yield_now;
 use tracing::Instrument as _;
 
 use super::{
     Steps,
     attempt::{KnownOutcome, Origin},
     error::{AttemptFailure, FailureKind, StepError, StepErrorKind},
-    json::{drops_field, write_result},
+    json::{ResultError, drops_field, write_result},
     registry::Point,
 };
 use crate::{
     error::{describe_json_error, with_sources},
     journal::{Journal, Step, StepKind, StepState},
-    key::json_digest,
+    json::{self, MAX_INPUT_BYTES, WriteError, json_digest},
     store::{self, StoreError, StoreErrorKind, Swap},
     task_context::TaskContext,
     telemetry::spans::OutcomeSpan,
 };
 
+/// After this many steps, an attempt yields before each further one. A store in memory answers at
+/// once, so a long workflow would otherwise block its thread.
+const STEPS_WITHOUT_YIELD: usize = 16;
+
 /// The step that the workflow asks for, before it is compared with the journal.
 pub(super) struct RequestedStep {
     pub(super) step: Step,
-    input_error: Option<serde_json::Error>,
+    input_error: Option<WriteError>,
 }
 
 impl RequestedStep {
-    pub(super) fn new(kind: StepKind, name: &str, input: &(impl Serialize + ?Sized)) -> Self {
+    pub(super) fn new(
+        steps: &Steps,
+        kind: StepKind,
+        name: &str,
+        input: &(impl Serialize + ?Sized),
+    ) -> Self {
         let mut step = Step::new(kind, name);
-        let json = serde_json::to_vec(input);
+        // Once its journal is stored, a workflow may have had an effect, and must be able to end.
+        let is_open = steps.journal.opened_at.is_some();
+        let json = json::write(input, if is_open { usize::MAX } else { MAX_INPUT_BYTES });
         if let Ok(json) = &json {
-            step.input_digest = const_hex::encode(json_digest(json));
+            step.input_digest = const_hex::encode(json_digest(json.as_bytes()));
         }
         Self {
             step,
@@ -55,14 +67,25 @@ pub(super) struct CurrentStep<'a> {
 
 impl<'a> CurrentStep<'a> {
     /// Checks that the step may run now, and finds what the journal has recorded about it.
-    pub(super) fn begin(steps: &'a mut Steps, requested: RequestedStep) -> Result<Self, StepError> {
+    pub(super) async fn begin(
+        steps: &'a mut Steps,
+        requested: RequestedStep,
+    ) -> Result<Self, StepError> {
+        if steps.position >= STEPS_WITHOUT_YIELD {
+            yield_now().await;
+        }
         let RequestedStep {
             mut step,
             input_error,
         } = requested;
         step.salt = steps.journal.content.salt;
         let unfinished = steps.unfinished.get_or_insert_with(|| step.clone()).clone();
-        let mut recorded = steps.journal.content.steps.get(steps.position).cloned();
+        let mut recorded = steps
+            .journal
+            .content
+            .steps
+            .get(steps.position)
+            .map(|step| Step::clone(step));
         let mut current = Self {
             span: OutcomeSpan::step(&steps.request.span(), &step.name),
             is_replay: false,
@@ -94,8 +117,7 @@ impl<'a> CurrentStep<'a> {
         }
         current.steps.failure = None;
         if let Some(error) = input_error {
-            let message = "did not run, because its input cannot be serialized as JSON";
-            return Err(current.error_from(StepErrorKind::Misuse, message, error));
+            return Err(current.reject_input(error));
         }
         // Earlier versions of this library have stored only the digests of calls.
         if let Some(recorded) = recorded
@@ -125,6 +147,20 @@ impl<'a> CurrentStep<'a> {
             ));
         }
         Ok(current)
+    }
+
+    fn reject_input(&mut self, error: WriteError) -> StepError {
+        match error {
+            WriteError::TooLarge => {
+                let message = "did not run, because its input is larger than 32 MiB as JSON: pass \
+                    an id or a digest of the data as the input";
+                self.error(StepErrorKind::Misuse, message)
+            }
+            WriteError::Unserializable(error) => {
+                let message = "did not run, because its input cannot be serialized as JSON";
+                self.error_from(StepErrorKind::Misuse, message, error)
+            }
+        }
     }
 
     /// The limits are checked only before a new step, so that they never reject a result.
@@ -166,15 +202,23 @@ impl<'a> CurrentStep<'a> {
         &mut self,
         value: &T,
     ) -> Result<(), StepError> {
-        let json = write_result(value).map_err(|error| {
-            let message = "has a result that cannot be serialized as JSON: change its type";
-            self.error_from(StepErrorKind::InvalidResult, message, error)
+        let limit = self.steps.request.engine.settings.max_response_bytes;
+        let kind = StepErrorKind::InvalidResult;
+        let json = write_result(value, limit).map_err(|error| match error {
+            ResultError::Unwritten(WriteError::TooLarge) => {
+                let message =
+                    "has a result that is too large: return less, or raise `max_response_bytes`";
+                self.error(kind, message)
+            }
+            ResultError::Unwritten(WriteError::Unserializable(error)) => {
+                let message = "has a result that cannot be serialized as JSON: change its type";
+                self.error_from(kind, message, error)
+            }
+            ResultError::Changed(changed) => self.error(
+                kind,
+                &format!("has a result that cannot be stored: {changed}"),
+            ),
         })?;
-        if json.len() > self.steps.request.engine.settings.max_response_bytes {
-            let message =
-                "has a result that is too large: return less, or raise `max_response_bytes`";
-            return Err(self.error(StepErrorKind::InvalidResult, message));
-        }
         self.step.state = StepState::Result(json);
         Ok(())
     }
@@ -278,7 +322,7 @@ impl<'a> CurrentStep<'a> {
         };
         journal.stamp(at);
         if let Some(stamped) = journal.content.steps.get(self.steps.position) {
-            self.step = stamped.clone();
+            self.step = Step::clone(stamped);
         }
         self.steps.stored = journal.entry_version();
         self.steps.attempt.confirm_write(&journal);

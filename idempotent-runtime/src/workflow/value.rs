@@ -45,9 +45,9 @@ impl Steps {
         I: Serialize + ?Sized,
         R: FnOnce() -> Fut,
     {
-        let requested = RequestedStep::new(StepKind::Value, name, input);
+        let requested = RequestedStep::new(self, StepKind::Value, name, input);
         async move {
-            let mut step = CurrentStep::begin(self, requested)?;
+            let mut step = CurrentStep::begin(self, requested).await?;
             if step.is_replay {
                 return step.end_with_result();
             }
@@ -61,7 +61,11 @@ impl Steps {
                 step.write().await?;
             } else {
                 // The value is written together with the first effect.
-                step.steps.journal.content.steps.push(step.step.clone());
+                step.steps
+                    .journal
+                    .content
+                    .steps
+                    .push(step.step.clone().into());
             }
             step.end_with_result()
         }

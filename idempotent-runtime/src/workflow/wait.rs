@@ -111,7 +111,7 @@ impl<'a, T, E> Wait<'a, T, E> {
         late_after: Duration,
         check: Check<'a, T, E>,
     ) -> Self {
-        let mut requested = RequestedStep::new(StepKind::Wait, name, input);
+        let mut requested = RequestedStep::new(steps, StepKind::Wait, name, input);
         requested.step.late_after_ms = clock::to_millis(late_after);
         requested.step.state = StepState::Waiting;
         Self {
@@ -140,7 +140,7 @@ impl<'a, T, E> Wait<'a, T, E> {
 
 impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
     async fn run(self) -> Result<T, StepError> {
-        let mut step = CurrentStep::begin(self.steps, self.requested)?;
+        let mut step = CurrentStep::begin(self.steps, self.requested).await?;
         if step.is_replay {
             return step.end_with_result();
         }

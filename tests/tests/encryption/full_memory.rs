@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use idempotent_runtime::{MemoryStore, store::Encryption};
+use idempotent_runtime::{
+    MemoryStore,
+    store::{Encryption, WhenFull},
+};
 use tokio::time::advance;
 
 use super::{
@@ -11,7 +14,8 @@ use super::{
 };
 
 fn small_store() -> AnyStore {
-    Arc::new(MemoryStore::new().try_max_bytes(16 << 10).unwrap())
+    let store = MemoryStore::new().when_full(WhenFull::Evict);
+    Arc::new(store.try_max_bytes(16 << 10).unwrap())
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,6 +25,9 @@ mod fairness;
 mod background;
 mod webhook_sender;
 mod rpc;
+mod json_losses;
+#[cfg(feature = "much-time")]
+mod large_inputs;
 mod rpc_sample;
 mod wrapper;
 mod protocol;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::{Extension, Router, http::StatusCode, routing::post};
 use futures_util::FutureExt;
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, Settings, idempotent,
+    Caller, IdempotencyRuntime, idempotent,
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::{

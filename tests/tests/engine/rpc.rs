@@ -3,8 +3,10 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use futures_util::{TryFutureExt as _, future::join_all};
 use idempotent_runtime::{IdempotencyRuntime, Subject, rpc::RpcError, testing::Fault};
 use idempotent_tests::{
+    background::Reports,
     http::Runs,
     log::Log,
     service::{LEASE, Service},
@@ -15,6 +17,7 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
 };
+use tracing::{Instrument as _, info_span};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -193,4 +196,71 @@ async fn work_that_hangs_is_logged() {
     let takes = LEASE * 11;
     assert_eq!(server.call(Call { takes, ..PAY }, 5).await, Ok(1));
     assert_eq!(log.with("WARN").len(), 1, "{:?}", log.with(""));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_fails_after_losing_its_claim_gets_the_result_of_its_duplicate() {
+    let service = Service::default();
+    let (stalled, healthy) = (service.replica(), service.replica());
+    let first = stalled.runtime.once("job", LEASE * 100, async || {
+        sleep(LEASE * 3).await;
+        Err("no funds")
+    });
+    let duplicate = async {
+        sleep(SECOND / 10).await;
+        stalled.link.down(Fault::Fail);
+        let result = healthy
+            .runtime
+            .once("job", LEASE * 100, async || Ok::<_, ()>(7));
+        assert_eq!(result.await, Ok(7));
+        stalled.link.heal();
+    };
+    assert_eq!(tokio::join!(first, duplicate).0, Ok(7));
+}
+
+#[tokio::test]
+async fn a_call_is_an_ordinary_future() {
+    let (runtime, ann) = (Service::default().replica().runtime, Subject::new("ann"));
+    let call = |key| runtime.handle_rpc("Pay", &ann, key, 5, async |cents| Ok::<_, u8>(cents));
+    assert_eq!(join_all(["a", "b"].map(call)).await, [Ok(5), Ok(5)]);
+    assert_eq!(call("c").instrument(info_span!("pay")).await, Ok(5));
+    assert_eq!(call("").map_err(|_| "invalid").await, Err("invalid"));
+    assert_eq!(tokio::spawn(call("d")).await.unwrap(), Ok(5));
+}
+
+#[tokio::test]
+async fn only_a_replay_is_marked_and_the_mark_is_not_stored() {
+    let (runtime, ann) = (Service::default().replica().runtime, Subject::new("ann"));
+    let call = || runtime.handle_rpc("Pay", &ann, "k", (), async |()| Ok::<_, ()>(1));
+    for expected in [1, 101, 101] {
+        assert_eq!(call().on_replay(|paid| *paid += 100).await, Ok(expected));
+    }
+    assert_eq!(call().await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_metrics_count_the_runs_replays_and_conflicts_of_each_method() {
+    Reports::of(async |reports| {
+        let server = Server::of(&Service::default());
+        let takes = LEASE * 5;
+        let running = server.begin(Call { takes, ..PAY }, 5).await;
+        assert_eq!(server.call(PAY, 5).await, Err(RpcError::StillRunning));
+        assert_eq!(running.await.unwrap(), Ok(1));
+        assert_eq!(server.call(PAY, 5).await, Ok(1));
+        assert_eq!(server.call(PAY, 9).await, Err(RpcError::KeyReused));
+        for _ in 0..2 {
+            let job = server.runtime.once("job", LEASE, async || Ok::<_, ()>(()));
+            job.await.unwrap();
+        }
+        for series in [
+            r#"executed{route="RPC Pay"}"#,
+            r#"replayed{route="RPC Pay"}"#,
+            r#"conflict{kind="in_flight",route="RPC Pay"}"#,
+            r#"conflict{kind="body_mismatch",route="RPC Pay"}"#,
+            r#"replayed{route=""}"#,
+        ] {
+            assert_eq!(reports.value(series), Some(1), "{series}");
+        }
+    })
+    .await;
 }

@@ -1,4 +1,4 @@
-//! The sample of the guide's page on RPC methods.
+//! The sample of `handle_rpc` in the guide's page on RPC methods.
 
 use std::sync::Arc;
 

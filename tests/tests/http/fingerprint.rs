@@ -430,3 +430,32 @@ async fn a_form_may_have_a_preamble_and_any_line_end_but_needs_a_boundary() {
         }
     }
 }
+
+/// Axum accepts such a string in a field that the handler does not read.
+#[tokio::test]
+async fn a_broken_string_is_compared_byte_for_byte_and_other_fields_are_still_ignored() {
+    #[idempotent(ignore("/sentAt"))]
+    async fn note(_body: Bytes) {}
+
+    let pairs: [[&[u8]; 2]; 4] = [
+        [br#""text":"\ud83d""#, br#""text":"\ud83e""#],
+        [b"\"text\":\"caf\xE9\"", b"\"text\":\"caf\xE8\""],
+        [b"\"text\":\"\\u0041\xE9\"", b"\"text\":\"\\u0041\xE8\""],
+        [br#""\ud83d":1,"\\ud83d":2"#, br#""\ud83d":3,"\\ud83d":2"#],
+    ];
+    for [field, changed] in pairs {
+        let app = InMemory::shared().on(Router::new().route("/", post(note)));
+        let request = |field, time| {
+            keyed(
+                "/",
+                "k",
+                [&br#"{"sentAt":"#[..], time, b",", field, b"}"].concat(),
+            )
+        };
+        send(&app, request(field, &b"1"[..]))
+            .await
+            .assert_fresh(200);
+        send(&app, request(field, b"2")).await.assert_replayed(200);
+        send(&app, request(changed, b"1")).await.assert_fresh(422);
+    }
+}

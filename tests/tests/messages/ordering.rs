@@ -26,6 +26,8 @@ on_both! {
     a_dead_letter_delays_nothing
     a_backlog_slows_neither_its_key_nor_other_messages
     keys_behind_a_backlog_take_turns
+    keys_behind_waiting_keys_are_published_in_order
+    keys_behind_large_bodies_are_published
 }
 
 /// Three relays publish the messages, and the broker often fails.
@@ -227,4 +229,83 @@ async fn a_message_that_another_relay_has_locked_is_not_waited_for() {
     service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.accepted(), ["b1", "a1", "a2"]);
+}
+
+/// 5,000 keys whose first message is in its backoff, and whose second message is due.
+const WAITING_KEYS: &str =
+    "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 10000)
+    INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key)
+    SELECT 'tests', n, 'order.placed', 'blocked', '[]', 'customer ' || n % 5000 FROM numbers;
+    UPDATE outbox_messages SET due_at = '2999-01-01' WHERE id <= 5000;
+    ANALYZE outbox_messages";
+
+/// The messages of `middle` are neither among the oldest nor among the newest.
+async fn keys_behind_waiting_keys_are_published_in_order<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    service.run(WAITING_KEYS).await;
+    let bodies = |key: &str| (0..40).map(|n| format!("{key} {n}")).collect::<Vec<_>>();
+    let enqueue = async |key| {
+        let messages = bodies(key).into_iter();
+        service
+            .enqueue(messages.map(|body| message(body).ordered_by(key)))
+            .await;
+    };
+    let broker = Broker::new();
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    enqueue("first").await;
+    service.until_left(10_000).await;
+    let middle = bodies("middle")
+        .into_iter()
+        .map(|body| message(body).ordered_by("middle"));
+    let blocked = (0..200).map(|_| message("blocked").ordered_by("customer 1"));
+    service.enqueue(middle.chain(blocked)).await;
+    service.until_left(10_200).await;
+    relay.stop().await;
+    assert_eq!(
+        broker.accepted(),
+        [bodies("first"), bodies("middle")].concat()
+    );
+}
+
+async fn keys_behind_large_bodies_are_published<DB: TestDatabase>(service: MessageService<DB>) {
+    let large = || message("x".repeat(600_000)).ordered_by("large");
+    service.enqueue([large(), large(), large()]).await;
+    service
+        .run("UPDATE outbox_messages SET due_at = '2999-01-01' WHERE id = 1")
+        .await;
+    service
+        .enqueue([message("tea").ordered_by("small"), large(), large()])
+        .await;
+    let broker = Broker::new();
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(5).await;
+    relay.stop().await;
+    assert_eq!(broker.accepted(), ["tea"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_relay_does_not_look_at_every_waiting_key_for_each_message() {
+    const MESSAGES: i64 = 100;
+    let service = MessageService::postgres().await;
+    service.run(WAITING_KEYS).await;
+    let messages = (0..MESSAGES).map(|_| message("tea").ordered_by("healthy"));
+    service.enqueue(messages).await;
+    let relay = start(Relay::new(&service.outbox, Broker::new()));
+    service.until_left(10_000).await;
+    relay.stop().await;
+
+    // A session reports its counts when it ends.
+    service.pool.close().await;
+    let pool = sqlx::PgPool::connect(&service.url).await.unwrap();
+    let count = async |sql| -> i64 { sqlx::query_scalar(sql).fetch_one(&pool).await.unwrap() };
+    let deleted = "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 'outbox_messages'";
+    eventually("the counts are complete", async || {
+        count(deleted).await == MESSAGES
+    })
+    .await;
+    let lookups = "SELECT idx_scan FROM pg_stat_user_tables WHERE relname = 'outbox_messages'";
+    let lookups = count(lookups).await / MESSAGES;
+    assert!(lookups < 2000, "{lookups} lookups for each message");
 }

@@ -25,6 +25,7 @@ on_both! {
     a_savepoint_that_is_rolled_back_takes_its_events_along
     an_event_is_rejected_after_its_transaction_has_ended
     a_message_arrives_as_it_was_sent
+    large_headers_and_keys_are_rejected_unless_they_are_stored
     no_event_is_lost_if_it_is_stored_just_before_the_commit
     migrations_of_existing_tables_do_not_wait_for_other_transactions
     several_replicas_can_create_an_outbox_at_once
@@ -394,4 +395,33 @@ async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDa
             assert!(format!("{error:#}").contains(part), "{error:#}");
         }
     }
+}
+
+async fn large_headers_and_keys_are_rejected_unless_they_are_stored<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let text = |bytes| "x".repeat(bytes);
+    let mut transaction = service.begin().await;
+    for (message, cure) in [
+        (message("tea").header("a", text(1 << 20)), "move the data"),
+        (message("tea").ordered_by(text(2049)), "use an id"),
+    ] {
+        let published = service.outbox.publish_message(&mut transaction, &message);
+        assert!(published.await.unwrap_err().to_string().contains(cure));
+        assert!(service.outbox.statement(&message).is_err());
+    }
+    transaction.commit().await.unwrap();
+
+    // An earlier version has accepted a longer key.
+    service
+        .enqueue([message("tea").ordered_by(text(2048))])
+        .await;
+    service
+        .run("UPDATE outbox_messages SET ordering_key = ordering_key || 'x'")
+        .await;
+    let broker = Broker::new();
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(0).await;
+    relay.stop().await;
+    assert_eq!(broker.accepted(), ["tea"]);
 }

@@ -1,5 +1,5 @@
 //! The store in memory: its size stays within its limit, and it frees what it does not need.
-use std::{sync::Arc, time::Duration};
+use std::{future::poll_fn, sync::Arc, time::Duration};
 
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use futures_util::FutureExt;
@@ -7,11 +7,11 @@ use idempotent_runtime::{
     ErrorKind, MemoryStore,
     store::{
         Claim, Entry, Put, Record, Store, StoreErrorKind, Token, WhenFull,
-        unstable::{EntryVersion, JournalState, Journals as _, Swap},
+        unstable::{EntryVersion, JournalList, JournalState, Journals as _, ListPosition, Swap},
     },
 };
 use idempotent_tests::{
-    http::Outcome,
+    http::{InMemory, Outcome},
     log::Log,
     service::Service,
     store::{Answer, Commands as _, HOUR, fingerprint, journal, key, record},
@@ -331,7 +331,8 @@ async fn a_purge_removes_exactly_the_expired_records() {
 #[test]
 fn the_store_allocates_hardly_more_memory_than_its_limit() {
     for mib in 3..8 {
-        let store = MemoryStore::new().try_max_bytes(mib * MIB).unwrap();
+        let store = MemoryStore::new().when_full(WhenFull::Evict);
+        let store = store.try_max_bytes(mib * MIB).unwrap();
         let taken = allocation_counter::measure(|| {
             for n in 0..30_000 {
                 put_record(&store, n, 213, HOUR).now_or_never().unwrap();
@@ -415,7 +416,8 @@ async fn a_full_store_rejects_new_requests_and_replays_old_ones() {
 async fn metrics_show_how_full_the_store_is_and_how_long_it_keeps_records() {
     let recorder = DebuggingRecorder::new();
     let _recorder = metrics::set_default_local_recorder(&recorder);
-    let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
+    let store = MemoryStore::new().when_full(WhenFull::Evict);
+    let store = store.try_max_bytes(MIB).unwrap();
     for n in 0..4000 {
         put_record(&store, n, 400, HOUR).await;
         advance(Duration::from_millis(100)).await;
@@ -594,4 +596,49 @@ async fn the_responses_of_workflows_leave_a_quarter_of_the_store_to_other_record
         put_record(&store, n, bytes, HOUR).await;
         assert_eq!(has_body(&store, n).await, fits, "{bytes}");
     }
+}
+
+#[test]
+fn the_store_counts_what_the_results_of_jobs_allocate() {
+    let tokio = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
+    let InMemory { runtime, store } = InMemory::shared();
+    let run_jobs = async {
+        for n in 0..100 {
+            // Its JSON is just longer than a power of two.
+            let report = async || Ok::<_, ()>(vec!["x".repeat(100); 170]);
+            runtime.once(&n.to_string(), HOUR, report).await.unwrap();
+        }
+    };
+    let taken = allocation_counter::measure(|| tokio.block_on(run_jobs));
+    let taken = taken.bytes_current as f64 / store.stored_bytes() as f64;
+    assert!((0.9..1.1).contains(&taken), "{taken}");
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
+async fn a_purge_removes_few_records_in_each_poll() {
+    let store = MemoryStore::new();
+    for n in 0..100_000 {
+        put_record(&store, n, 0, if n % 10 == 0 { HOUR * 2 } else { HOUR }).await;
+    }
+    advance(HOUR).await;
+    let mut purge = store.purge();
+    let purged = poll_fn(|cx| {
+        let before = store.len();
+        let poll = purge.as_mut().poll(cx);
+        assert!(before - store.len() <= 2000);
+        poll
+    });
+    assert_eq!((purged.await.unwrap(), store.len()), (90_000, 10_000));
+}
+
+/// A search of the operator reads one page after another.
+#[tokio::test]
+async fn each_page_of_journals_yields() {
+    let store = MemoryStore::new();
+    let page = store.list(JournalList::Open, ListPosition::START, 100);
+    assert!(page.now_or_never().is_none());
 }

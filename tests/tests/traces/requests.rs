@@ -46,7 +46,6 @@ fn app(runtime: IdempotencyRuntime) -> Router {
         .route_layer(IdempotencyLayer::default())
         .route("/attribute", post(guarded_order))
         .layer(Extension(runtime))
-        .layer(Extension(Subject::new("secret subject")))
 }
 
 fn faulty_app() -> (Router, FaultyStore<LeasedStore>) {
@@ -59,7 +58,7 @@ fn faulty_app() -> (Router, FaultyStore<LeasedStore>) {
 async fn a_span_has_the_outcome_the_wait_and_the_id_but_no_data_of_the_client() {
     for route in ROUTES {
         let runtime = InMemory::with(Caller::subject(), Settings::default()).runtime;
-        let app = app(runtime.clone());
+        let app = app(runtime.clone()).layer(Extension(Subject::new("secret subject")));
         let request = |body| send(&app, keyed(route, "secret-key", body));
         let trace = Trace::of(async {
             tokio::join!(request("secret"), request("secret"));

@@ -7,8 +7,9 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyRuntime, PostgresStore, Tx, idempotent,
+    Caller, ErrorKind, IdempotencyRuntime, PostgresStore, Subject, Tx, idempotent,
     messages::{Inbox, Message, Outbox, PostgresOutbox},
+    rpc::RpcError,
     store::Table,
     transaction::IsolationLevel,
     workflow::{Steps, Workflow},
@@ -109,6 +110,7 @@ async fn checkout(first: String) -> Checkout {
 
 struct Service {
     app: Router,
+    runtime: IdempotencyRuntime,
     outbox: PostgresOutbox,
     pool: PgPool,
 }
@@ -142,9 +144,14 @@ impl Service {
             .route("/repeatable_read", post(repeatable_read))
             .route("/serializable", post(serializable))
             .route("/step", post(checkout))
-            .layer(Extension(runtime))
+            .layer(Extension(runtime.clone()))
             .with_state(outbox.clone());
-        Self { app, outbox, pool }
+        Self {
+            app,
+            runtime,
+            outbox,
+            pool,
+        }
     }
 
     async fn send(&self, path: &str, key: &str, first: &str) -> Reply {
@@ -331,8 +338,7 @@ async fn an_undeclared_role_is_rolled_back_and_the_log_names_the_cure() {
     let (log, _guard) = Log::begin();
     let reply = service.send("/plain", "k", ROLE).await;
     assert_eq!(reply.problem(), "urn:idempotency:transaction-failed");
-    let cure =
-        "permission denied for schema public. The handler has changed its role: add `changes_role`";
+    let cure = "permission denied for schema public. The transaction has changed its role: add `changes_role`";
     assert_eq!(log.with(cure).len(), 1);
 
     let privileges = "GRANT USAGE ON SCHEMA public TO PUBLIC;
@@ -340,7 +346,7 @@ async fn an_undeclared_role_is_rolled_back_and_the_log_names_the_cure() {
         ALTER TABLE idempotency_records ENABLE ROW LEVEL SECURITY";
     service.pool.execute(privileges).await.unwrap();
     assert_eq!(service.send("/plain", "k", ROLE).await.status, 500);
-    let cure = "row-level security policy for table \"idempotency_records\". The handler has";
+    let cure = "row-level security policy for table \"idempotency_records\". The transaction has";
     assert_eq!(log.with(cure).len(), 1);
 
     let service = Service::start(service.pool, |outbox| outbox).await;
@@ -539,4 +545,32 @@ async fn a_table_in_sqlite_cannot_have_a_schema() {
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Configuration);
     assert!(error.to_string().contains("has no schemas"), "{error}");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn an_rpc_has_its_own_role_and_isolation_level() {
+    let (log, _guard) = Log::begin();
+    let database = PostgresDatabase::new().await;
+    let service = Service::new(&database).await;
+    let call = || {
+        let (ann, outbox) = (Subject::new("ann"), service.outbox.clone());
+        let work = async move |(), mut tx: Tx<Postgres>| order(&mut tx, &outbox, ROLE).await;
+        service
+            .runtime
+            .handle_rpc_in_transaction("Order", &ann, "k", (), work)
+    };
+    assert!(matches!(call().await, Err(RpcError::TransactionFailed)));
+    assert_eq!(log.with("`.changes_role()` on the RPC").len(), 1);
+
+    for _ in 0..2 {
+        let level = IsolationLevel::Serializable;
+        call().isolation(level).changes_role().await.unwrap();
+    }
+    let commits = "SELECT role || ' ' || isolation FROM tenant.commits";
+    assert_eq!(service.text(commits).await, "Tenant A serializable");
+    assert_eq!(
+        service.text("SELECT event_type FROM outbox_messages").await,
+        "ordered"
+    );
 }

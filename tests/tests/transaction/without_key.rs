@@ -2,7 +2,7 @@
 
 use axum::{Extension, Router, body::Body, extract::Request, routing::post};
 use idempotent_runtime::{Tx, Verdict, idempotent};
-use idempotent_tests::log::Log;
+use idempotent_tests::{background::Reports, log::Log};
 use sqlx::Sqlite;
 use tower::ServiceExt as _;
 
@@ -91,4 +91,33 @@ async fn the_verdict_release_does_not_stay_in_the_response() {
     let response = app.oneshot(request).await.unwrap();
     assert_eq!(response.status(), 200);
     assert_eq!(response.extensions().get::<Verdict>(), None);
+}
+
+#[tokio::test]
+async fn each_unknown_outcome_is_logged_and_counted() {
+    #[idempotent(transaction)]
+    async fn debit(_tx: Tx<Sqlite>) -> (Verdict, ()) {
+        (Verdict::OutcomeUnknown, ())
+    }
+    let service = OrderService::sqlite().await;
+    let app = Router::new()
+        .route("/debits", post(debit))
+        .layer(Extension(service.runtime.clone()));
+    Reports::of(async |reports| {
+        let (log, _guard) = Log::begin();
+        for _ in 0..3 {
+            let request = Request::post("/debits").body(Body::empty()).unwrap();
+            app.clone().oneshot(request).await.unwrap();
+        }
+        assert_eq!(
+            log.with("ERROR"),
+            log.with("the outcome of a request is unknown")
+        );
+        assert_eq!(log.with("ERROR").len(), 3);
+        assert_eq!(
+            reports.value(r#"outcome_unknown{route="/debits"}"#),
+            Some(3)
+        );
+    })
+    .await;
 }

@@ -331,6 +331,7 @@ impl<W: Workflow> Round<W> {
         let Some(wait) = journal.content.steps.last_mut() else {
             return;
         };
+        let wait = wait.make_mut();
         // The attempt has ended, so a crash here only changes who continues.
         let point = format!(
             "after the \"not yet\" of the wait `{}` was stored",

@@ -18,7 +18,7 @@ use idempotent_tests::{
         script::{Attempt, Outcome},
     },
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 use tokio::time::advance;
@@ -147,11 +147,25 @@ pub(crate) async fn the_first_run_gets_its_input_as_read_back(shop: Shop) {
     assert_eq!(shop.replica().pay("a").await, "200");
 }
 
+/// `None` keeps the note, and `Some(None)` clears it. JSON has only one `null` for both.
+#[derive(Serialize, Deserialize)]
+#[expect(clippy::option_option, reason = "the subject of the test")]
+struct Patch {
+    #[serde(default, deserialize_with = "present")]
+    note: Option<Option<String>>,
+}
+
+fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
+}
+
 pub(crate) async fn an_input_that_does_not_survive_json_has_no_effect(shop: Shop) {
     let (log, _guard) = Log::begin();
     for replica in [
         replica_for(&shop, Fees::default),
         replica_for(&shop, || f64::NAN),
+        replica_for(&shop, || [Some(())]),
+        replica_for(&shop, || Patch { note: None }),
         replica_for(&shop, || HashMap::from([((1, 2), 3)])),
     ] {
         assert_eq!(replica.pay("a").await, "500 misconfigured");
@@ -159,7 +173,7 @@ pub(crate) async fn an_input_that_does_not_survive_json_has_no_effect(shop: Shop
     }
     assert_eq!(
         log.with("does not round-trip through JSON").len(),
-        3,
+        5,
         "{:#?}",
         log.with("")
     );

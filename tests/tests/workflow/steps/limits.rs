@@ -6,14 +6,16 @@ use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
     Caller, MemoryStore, idempotent,
     operator::{KeyState, ParkReason, StepOutcome},
+    store::WhenFull,
 };
 use idempotent_tests::{
     http::send,
     log::Log,
     provider::{DAY, KEYS, Plan},
     shop::{
-        Shop, from_user,
+        Shop, from_user, payment,
         script::{Attempt, Outcome},
+        summary,
     },
 };
 use tokio::time::{advance, sleep};
@@ -51,7 +53,8 @@ pub(crate) async fn the_limit_does_not_apply_to_a_shared_scope(shop: Shop) {
         .with_caller(Caller::shared())
         .replica_with(charge_then_error);
     for key in ["a", "b", "c", "d"] {
-        assert_eq!(replica.pay(key).await, "502 workflow-failed");
+        let reply = send(&replica.app, payment(key)).await;
+        assert_eq!(summary(&reply), "502 workflow-failed");
     }
 }
 
@@ -193,7 +196,8 @@ async fn large_responses_evict_neither_journals_nor_their_records() {
         vec![0; 3000]
     }
 
-    let shop = Shop::on(MemoryStore::new().try_max_bytes(256 * 4096).unwrap());
+    let store = MemoryStore::new().when_full(WhenFull::Evict);
+    let shop = Shop::on(store.try_max_bytes(256 * 4096).unwrap());
     let replica = shop.replica();
     assert_eq!(replica.pay("closed").await, "201");
     replica.fail_at("charge", "a", Plan::LoseReply).await;

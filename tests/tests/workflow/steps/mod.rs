@@ -21,6 +21,7 @@ mod unknown_outcomes;
 mod listing;
 mod decisions;
 mod limits;
+mod large;
 mod client;
 mod transactions;
 mod after_commit;
@@ -111,6 +112,9 @@ stores! {
         results::a_result_that_is_nan_fails_in_the_first_run,
         results::a_result_that_cannot_be_written_leaves_its_step_in_doubt,
         results::null_is_a_result,
+        results::a_result_that_json_would_change_stops_its_workflow,
+        large::an_oversized_input_is_rejected_only_before_the_first_effect,
+        closing::an_error_of_the_handler_cannot_pose_as_a_replay,
         results::the_first_run_of_once_gets_its_result_as_read_back,
         results::a_monthly_job_keeps_its_result_for_its_whole_retention,
         ownership::steps_finish_when_their_client_disconnects,

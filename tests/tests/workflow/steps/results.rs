@@ -36,18 +36,15 @@ pub(crate) struct Fees {
 pub(crate) struct Lossy {
     #[serde(skip)]
     skipped: u32,
-    unit: Option<()>,
     float: f64,
 }
 
 pub(crate) const WRITTEN: Lossy = Lossy {
     skipped: 1,
-    unit: Some(()),
     float: 0.123_456_789_012_345_68,
 };
 pub(crate) const READ_BACK: Lossy = Lossy {
     skipped: 0,
-    unit: None,
     ..WRITTEN
 };
 
@@ -131,6 +128,21 @@ pub(crate) async fn a_large_number_keeps_its_digits_in_the_journal_and_in_a_deci
         .runtime
         .once("balance", DAY, async || Ok::<_, ()>(WEI));
     assert_eq!(once.await, Ok(WEI));
+}
+
+pub(crate) async fn a_result_that_json_would_change_stops_its_workflow(shop: Shop) {
+    let (log, _guard) = Log::begin();
+    let replica = shop.replica_with(async |attempt| expect_invalid(attempt, Some(())).await);
+    assert_eq!(replica.pay("a").await, "500 misconfigured");
+    assert_eq!(log.with("Use a `bool` or an enum").len(), 1);
+
+    // A version with the cure gets the provider's first answer, because the call is in doubt.
+    let replica = shop.replica_with(async |attempt| {
+        assert!(charge_returning(attempt, true).await?);
+        Ok(201)
+    });
+    assert_eq!(replica.pay("a").await, "201");
+    assert_eq!(shop.provider.all_effects(), "charge 5");
 }
 
 pub(crate) async fn a_result_that_is_nan_fails_in_the_first_run(shop: Shop) {

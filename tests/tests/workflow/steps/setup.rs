@@ -8,18 +8,18 @@ use axum::{
 };
 use idempotent_runtime::{
     BoxError, Caller, ErrorKind, IdempotencyLayer, IdempotencyRuntime, MemoryStore, RuntimeBuilder,
-    Settings, idempotent,
+    Settings, Subject, idempotent,
     lock::InProcessLock,
     store::{LockedStore, RedisCache},
     testing::{Fault, LeasedStore},
     workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
-    http::{Runs, keyed},
+    http::{Runs, keyed, send},
     log::Log,
     provider::Plan,
     redis::RedisServer,
-    shop::{Replica, Shop, ShopVersion, checkout::Checkout, payment},
+    shop::{Replica, Shop, ShopVersion, checkout::Checkout, payment, summary},
 };
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +89,11 @@ async fn assert_misconfigured(replica: Replica, mut request: Request, advice: &[
     let (log, _guard) = Log::begin();
     let runs = Runs::default();
     request.extensions_mut().insert(runs.clone());
-    assert_eq!(replica.send(request).await, "500 misconfigured");
+    if !request.headers().contains_key("authorization") {
+        request.extensions_mut().insert(Subject::new("ann"));
+    }
+    let reply = send(&replica.app, request).await;
+    assert_eq!(summary(&reply), "500 misconfigured");
     assert_eq!(runs.count(), 0);
     assert_eq!(replica.journals().await, []);
     let [error] = log.with("ERROR").try_into().unwrap();

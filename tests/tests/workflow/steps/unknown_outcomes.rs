@@ -10,7 +10,7 @@ use axum::{
 use idempotent_runtime::{
     IdempotencyLayer, MemoryStore, Verdict, idempotent,
     operator::{Decision, StepOutcome},
-    store::StorageKey,
+    store::{StorageKey, WhenFull},
 };
 use idempotent_tests::{
     log::Log,
@@ -81,7 +81,8 @@ pub(crate) async fn an_unknown_outcome_lasts_a_week_whatever_the_retention(shop:
 #[tokio::test(start_paused = true)]
 async fn unknown_outcomes_do_not_fill_the_memory_store_for_good() {
     const MAX_BYTES: usize = 64 << 10;
-    let store = MemoryStore::new().try_max_bytes(MAX_BYTES).unwrap();
+    let store = MemoryStore::new().when_full(WhenFull::Evict);
+    let store = store.try_max_bytes(MAX_BYTES).unwrap();
     let shop = Shop::on(store.clone());
     let replica = shop.with_route(post(charge_with_unknown_outcome)).replica();
     for number in 0..1000 {

@@ -4,7 +4,7 @@ use std::{collections::HashMap, convert::Infallible, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    BoxError, Caller, ErrorKind, IdempotencyRuntime,
+    BoxError, Caller, ErrorKind, IdempotencyRuntime, MemoryStore,
     operator::JournalFilter,
     testing::{Fault, LeasedStore, Operation},
     workflow::{Steps, Workflow},
@@ -63,7 +63,7 @@ impl Workflow for Report {
 }
 
 fn reporting(runs: &Runs) -> IdempotencyRuntime {
-    let builder = IdempotencyRuntime::builder(Caller::shared());
+    let builder = IdempotencyRuntime::builder(Caller::shared()).store(MemoryStore::new());
     builder.workflow::<Report>(runs.clone()).build().unwrap()
 }
 

@@ -29,15 +29,29 @@ heads AS (
         SELECT id, due_at, ordering_key FROM outbox_messages
         WHERE namespace = $1 AND ordering_key > heads.ordering_key AND num_nulls(dead_at) = 1
         ORDER BY ordering_key, id LIMIT 1) AS head),
--- If the oldest messages share their keys, other keys fill the batch.
+-- If the oldest messages share their keys or must wait, other keys fill the batch.
+room AS MATERIALIZED (
+    SELECT CASE WHEN (SELECT count(*) FROM oldest) = $2 THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END AS messages),
 others AS MATERIALIZED (
     SELECT id FROM heads
     WHERE due_at <= statement_timestamp() AND id NOT IN (SELECT id FROM first_of_key)
-    LIMIT CASE WHEN (SELECT count(*) FROM oldest) = $2 THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END),
+    LIMIT (SELECT messages FROM room)),
+-- While that search pauses, only the keys in `$10` and those of the newest messages are looked at.
+likely AS MATERIALIZED (
+    SELECT head.id FROM unnest(ARRAY (
+        SELECT json_array_elements_text($10::json)
+        UNION (SELECT ordering_key FROM outbox_messages
+            WHERE namespace = $1 AND num_nulls(ordering_key) = 0 AND dead_at IS NULL AND due_at <= statement_timestamp()
+            ORDER BY due_at DESC, id DESC LIMIT (SELECT 16)))) AS key, LATERAL (
+        SELECT id FROM outbox_messages
+        WHERE namespace = $1 AND ordering_key BETWEEN key AND key AND num_nulls(dead_at) = 1
+        ORDER BY ordering_key, id LIMIT 1) AS head
+    WHERE (SELECT $6) IS NULL AND (SELECT messages FROM room) > 0),
 due AS MATERIALIZED (
     SELECT id, due_at, octet_length(body) AS size FROM outbox_messages
     WHERE num_nulls(dead_at) = 1 AND due_at <= statement_timestamp() AND id = ANY (ARRAY (
-        SELECT id FROM without_key UNION ALL SELECT id FROM first_of_key UNION ALL SELECT id FROM others))
+        SELECT id FROM without_key UNION ALL SELECT id FROM first_of_key UNION ALL SELECT id FROM others
+        UNION ALL SELECT id FROM likely))
     -- Skips the rows that another relay is leasing at this moment.
     ORDER BY due_at, id LIMIT $2 FOR UPDATE SKIP LOCKED)
 UPDATE outbox_messages

@@ -1,18 +1,25 @@
 -- No step may read the backlog of a key.
 WITH RECURSIVE without_key AS MATERIALIZED (
-    SELECT id FROM outbox_messages
+    SELECT id, due_at FROM outbox_messages
     WHERE namespace = $1 AND (ordering_key IS NULL) = 1 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
     ORDER BY due_at, id LIMIT $2),
+-- To read a column that follows the body, SQLite walks through the whole body. So if the oldest body
+-- is large, only about 1 MiB of messages are read for their keys.
+sample AS MATERIALIZED (
+    SELECT min($2, 1 + 1048576 / (1 + coalesce((
+        SELECT length(body) FROM outbox_messages
+        WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
+        ORDER BY due_at, id LIMIT 1), 0))) AS messages),
 oldest AS MATERIALIZED (
     SELECT ordering_key FROM outbox_messages
     WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    ORDER BY due_at, id LIMIT $2),
+    ORDER BY due_at, id LIMIT (SELECT messages FROM sample)),
 -- Messages with the same ordering key are published one after another, so only the first of them is
 -- leased. With `=` instead of `>=`, the planner could search for it along the primary key.
 first_of_key AS MATERIALIZED (
-    SELECT id FROM (SELECT DISTINCT ordering_key FROM oldest) AS oldest CROSS JOIN outbox_messages
+    SELECT id, due_at FROM (SELECT DISTINCT ordering_key FROM oldest) AS oldest CROSS JOIN outbox_messages
     WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id = (
         SELECT id FROM outbox_messages
         WHERE namespace = $1 AND ordering_key >= oldest.ordering_key AND dead_at IS NULL
@@ -29,15 +36,33 @@ heads AS (
         SELECT id FROM outbox_messages
         WHERE namespace = $1 AND ordering_key > heads.ordering_key AND dead_at IS NULL
         ORDER BY ordering_key, id LIMIT 1)),
--- If the oldest messages share their keys, other keys fill the batch.
+-- If the oldest messages share their keys or must wait, other keys fill the batch.
+room AS MATERIALIZED (
+    SELECT CASE WHEN (SELECT count(*) FROM oldest) = (SELECT messages FROM sample)
+        THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END AS messages),
 others AS MATERIALIZED (
-    SELECT id FROM heads
+    SELECT id, due_at FROM heads
     WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id NOT IN (SELECT id FROM first_of_key)
-    LIMIT CASE WHEN (SELECT count(*) FROM oldest) = $2 THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END),
+    LIMIT (SELECT messages FROM room)),
+-- While that search pauses, only the keys in `$10` and those of the newest messages are looked at.
+likely AS MATERIALIZED (
+    SELECT id, due_at FROM (
+        SELECT value AS key FROM json_each($10)
+        UNION SELECT ordering_key FROM (
+            SELECT ordering_key FROM outbox_messages
+            WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
+                AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
+            ORDER BY due_at DESC, id DESC LIMIT min(16, (SELECT messages FROM sample)))
+        LIMIT CASE WHEN $6 IS NULL AND (SELECT messages FROM room) > 0 THEN -1 ELSE 0 END
+    ) AS keys CROSS JOIN outbox_messages
+    WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id = (
+        SELECT id FROM outbox_messages
+        WHERE namespace = $1 AND ordering_key >= keys.key AND dead_at IS NULL
+        ORDER BY ordering_key, id LIMIT 1)),
 due AS MATERIALIZED (
-    SELECT id, due_at, length(body) AS size FROM outbox_messages
-    WHERE id IN (SELECT id FROM without_key UNION ALL SELECT id FROM first_of_key UNION ALL SELECT id FROM others)
-    ORDER BY due_at, id LIMIT $2)
+    SELECT id, due_at, (SELECT length(body) FROM outbox_messages WHERE id = found.id) AS size FROM (
+        SELECT * FROM without_key UNION SELECT * FROM first_of_key UNION SELECT * FROM others UNION SELECT * FROM likely
+        ORDER BY due_at, id LIMIT $2) AS found)
 UPDATE outbox_messages
 SET leased_by = $3, waiting_since = CAST(unixepoch('subsec') * 1000 AS INTEGER),
     due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $4,

@@ -1,0 +1,59 @@
+//! Writes the values of the application as JSON, and compares JSON.
+
+mod losses;
+mod canonical;
+
+use std::io;
+
+use serde::Serialize;
+
+pub(crate) use self::{
+    canonical::{Comparison, canonical_body, canonical_input, is_json, json_digest},
+    losses::{Changed, check_unchanged, lost_nulls},
+};
+
+/// The limit for the JSON of the input of an RPC or a step. As a `Vec<u8>`, the 4 MiB of the largest
+/// default message of gRPC need up to 16 MiB.
+pub(crate) const MAX_INPUT_BYTES: usize = 32 << 20;
+
+#[derive(Debug)]
+pub(crate) enum WriteError {
+    TooLarge,
+    Unserializable(serde_json::Error),
+}
+
+/// Serializes `value`, and stops as soon as its JSON has more than `limit` bytes.
+pub(crate) fn write(value: &(impl Serialize + ?Sized), limit: usize) -> Result<String, WriteError> {
+    let bytes = Vec::with_capacity(128);
+    let mut buffer = LimitedBuffer { bytes, limit };
+    match serde_json::to_writer(&mut buffer, value) {
+        Ok(()) => String::from_utf8(buffer.bytes)
+            .map_err(|error| WriteError::Unserializable(serde::ser::Error::custom(error))),
+        Err(error) if error.is_io() => Err(WriteError::TooLarge),
+        Err(error) => Err(WriteError::Unserializable(error)),
+    }
+}
+
+struct LimitedBuffer {
+    bytes: Vec<u8>,
+    limit: usize,
+}
+
+impl io::Write for LimitedBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.bytes.len() + bytes.len() > self.limit {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

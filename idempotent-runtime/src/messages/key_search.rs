@@ -1,0 +1,99 @@
+//! Decides at which ordering keys a lease looks if the oldest messages cannot fill its batch.
+//!
+//! That happens if those messages share a key, or wait behind a message that has failed. Only a
+//! search through all keys finds every due message then. But in an incident, 100,000 keys can be
+//! waiting, and such a search takes far longer than publishing a message.
+//!
+//! So each pass through all keys is followed by a pause. Meanwhile, a lease looks only at the keys
+//! whose next message is probably due: those that have just had a message, and those of the newest
+//! due messages.
+
+use std::{collections::VecDeque, mem, time::Duration};
+
+use serde_json::json;
+
+use crate::clock::{self, Instant};
+
+/// A pause is this many times as long as the pass before it.
+const PAUSE_FACTOR: u32 = 50;
+/// The longest time for which a due message can be overlooked.
+const MAX_PAUSE: Duration = Duration::from_secs(4);
+/// Further keys are left to the next pass.
+const MAX_ACTIVE_KEYS: usize = 1000;
+
+pub(super) struct KeySearch {
+    /// Where the current pass continues. This moves after each full batch, so that every key gets
+    /// its turn.
+    next_key: String,
+    /// How long the leases of the current pass have taken.
+    pass_time: Duration,
+    paused_until: Instant,
+    /// The keys whose messages have just ended, oldest first.
+    active_keys: VecDeque<String>,
+}
+
+/// Where one lease looks.
+pub(super) struct Search {
+    /// The lease looks at all keys from this one on. `None` during a pause.
+    pub(super) first_key: Option<String>,
+    /// The JSON list of the keys to look at during a pause.
+    pub(super) active_keys: String,
+    began: Instant,
+}
+
+impl KeySearch {
+    pub(super) fn new() -> Self {
+        Self {
+            next_key: String::new(),
+            pass_time: Duration::ZERO,
+            paused_until: clock::now(),
+            active_keys: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn add_active_key(&mut self, key: &str) {
+        if self.active_keys.len() == MAX_ACTIVE_KEYS {
+            self.active_keys.pop_front();
+        }
+        self.active_keys.push_back(key.to_owned());
+    }
+
+    /// Call this before a lease of up to `limit` messages.
+    pub(super) fn begin(&mut self, limit: u16) -> Search {
+        let began = clock::now();
+        let is_paused = began < self.paused_until;
+        // In a pass, a hundred busy keys would fill each batch, and no other key would get its turn.
+        let count = if is_paused { limit.into() } else { 0 };
+        let active_keys = self.active_keys.drain(..self.active_keys.len().min(count));
+        Search {
+            first_key: (!is_paused).then(|| self.next_key.clone()),
+            active_keys: json!(active_keys.collect::<Vec<_>>()).to_string(),
+            began,
+        }
+    }
+
+    /// `keys` has the ordering key of each leased message, oldest first.
+    #[expect(single_use_lifetimes, reason = "`impl Trait` cannot elide it")]
+    pub(super) fn end<'a>(
+        &mut self,
+        search: Search,
+        keys: impl DoubleEndedIterator<Item = Option<&'a str>> + ExactSizeIterator,
+        limit: u16,
+    ) {
+        let Some(first_key) = search.first_key else {
+            return;
+        };
+        self.pass_time += search.began.elapsed();
+        let is_full = keys.len() >= limit.into();
+        // The search has added the newest messages of the batch.
+        let last_key = keys.flatten().rfind(|key| **key >= *first_key);
+        if let Some(key) = last_key.filter(|_| is_full) {
+            // The first string after `key` that PostgreSQL can store.
+            self.next_key = format!("{key}\u{1}");
+        } else {
+            self.next_key.clear();
+            let pause = mem::take(&mut self.pass_time) * PAUSE_FACTOR;
+            self.paused_until = clock::after(pause.min(MAX_PAUSE));
+        }
+    }
+}
