@@ -44,14 +44,17 @@ impl Customer {
     }
 
     /// Succeeds even if it overdraws the balance, because the customer already has the tokens.
-    pub(crate) async fn debit(&self, tx: &mut PgConnection, answer: &Answer) -> sqlx::Result<()> {
-        sqlx::query("INSERT INTO debits (answer, customer, credits) VALUES ($1, $2, $3)")
+    /// Returns false if this answer already has its debit.
+    pub(crate) async fn debit(&self, tx: &mut PgConnection, answer: &Answer) -> sqlx::Result<bool> {
+        let insert = "INSERT INTO debits (answer, customer, credits) VALUES ($1, $2, $3)
+                      ON CONFLICT (customer, answer) DO NOTHING";
+        let inserted = sqlx::query(insert)
             .bind(&answer.id)
             .bind(self.id)
             .bind(i64::from(answer.tokens))
             .execute(tx)
             .await?;
-        Ok(())
+        Ok(inserted.rows_affected() == 1)
     }
 }
 

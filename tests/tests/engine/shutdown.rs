@@ -300,8 +300,9 @@ async fn a_job_that_waits_for_another_replica_does_not_delay_the_shutdown() {
     let [other, stopping] = [(); 2].map(|()| service.replica().runtime);
     for runtime in [other, stopping.clone()] {
         let job = async move { runtime.once("job", LIMIT, server_with_stream).await };
-        tokio::spawn(job);
+        let job = tokio::spawn(job);
         sleep(SECOND).await;
+        assert!(!job.is_finished(), "the job neither runs nor waits");
     }
     timeout(SECOND, shut_down(&stopping)).await.unwrap();
 }

@@ -14,6 +14,12 @@ use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
+/// False for a blank part, and for a text that stands for a missing ID.
+fn is_present(part: &str) -> bool {
+    let is_nil_uuid = part.replace('-', "") == "0".repeat(32);
+    !is_nil_uuid && !["", "undefined", "null", "None", "NaN"].contains(&part.trim())
+}
+
 #[derive(Deserialize)]
 struct Event {
     account: String,
@@ -23,7 +29,7 @@ struct Event {
 impl Event {
     fn key(&self) -> Option<String> {
         let parts = [&self.account, &self.id];
-        let is_complete = parts.iter().all(|part| !part.trim().is_empty());
+        let is_complete = parts.iter().all(|part| is_present(part));
         // A JSON array keeps `a:b` with `c` apart from `a` with `b:c`.
         is_complete.then(|| json!(parts).to_string())
     }
@@ -38,8 +44,7 @@ struct Notification {
 }
 
 fn digest_of(id: &str) -> Option<String> {
-    let is_blank = id.trim().is_empty();
-    (!is_blank).then(|| hex::encode(Sha256::digest(id)))
+    is_present(id).then(|| hex::encode(Sha256::digest(id)))
 }
 
 #[idempotent(required, key = digest_of(&notification.id))]
@@ -83,4 +88,14 @@ async fn a_blank_id_has_no_digest() {
         (r#"{"id": " "}"#, Fresh(400)),
     ];
     assert_outcomes(post(handle_notification), &events).await;
+}
+
+#[tokio::test]
+async fn a_part_that_stands_for_a_missing_id_is_rejected() {
+    let nil = "00000000-0000-0000-0000-000000000000";
+    for id in ["undefined", "null", "None", "NaN", nil] {
+        let event = json!({ "account": "a", "id": id }).to_string();
+        assert_outcomes(post(handle_event), &[(&event, Fresh(400))]).await;
+        assert_outcomes(post(handle_notification), &[(&event, Fresh(400))]).await;
+    }
 }

@@ -103,7 +103,10 @@ async fn no_command_fails_because_an_idle_connection_was_closed() {
         key: key(1),
     };
     let token = Token::unique();
-    let close = || server.cli(&["CLIENT", "KILL", "TYPE", "NORMAL"]);
+    let close = || {
+        let closed = server.cli(&["CLIENT", "KILL", "TYPE", "NORMAL"]);
+        assert_ne!(closed.trim(), "0", "the store had no connection");
+    };
     close();
     client.claim(claim(token)).await.unwrap();
     close();

@@ -5,10 +5,14 @@ mod service;
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::join_all;
-use idempotent_tests::{example::is_replay, wait::eventually};
+use idempotent_tests::{
+    example::is_replay,
+    proxy::{NewConnections, Then},
+    wait::eventually,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::{join, time::timeout};
 
 use self::service::{Replica, Service, chat};
 
@@ -89,13 +93,16 @@ async fn an_attempt_that_a_retry_has_replaced_ends_with_an_error() {
     let service = Service::new().await;
     let stalled = service.replica(FAST).await;
     let healthy = service.replica(FAST).await;
-    // The lock keeps the first attempt from committing before its process is stopped.
     let lock = service.block_debits().await;
     let events = stalled.stream(KEY, PROMPT).await;
     service.until_a_debit_is_blocked().await;
     stalled.signal(Signal::STOP);
-    lock.rollback().await.unwrap();
-    assert_retry_completes(&service, &healthy, 2).await;
+    // A process does not stop at once, so the lock stays until the retry has taken over the key.
+    let unblock = async {
+        eventually("the retry runs", async || service.model_calls() == 2).await;
+        lock.rollback().await.unwrap();
+    };
+    join!(assert_retry_completes(&service, &healthy, 2), unblock);
 
     stalled.signal(Signal::CONT);
     assert_eq!(events.answer().await.end, "error");
@@ -118,7 +125,7 @@ async fn max_tokens_ends_the_answer_before_the_model_is_asked_for_more() {
 async fn running_models_hold_no_connection() {
     let service = Service::new().await;
     let replica = service.replica(STUCK).await;
-    // The larger pool has 20 connections.
+    // No pool has more than 20 connections.
     let mut streams = Vec::new();
     for _ in 0..21 {
         let mut events = replica.stream(None, PROMPT).await;
@@ -148,17 +155,52 @@ async fn done_follows_the_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_whose_debit_fails_ends_with_an_error() {
+async fn a_debit_that_fails_is_repeated_and_billed_once() {
     let service = Service::new().await;
     let replica = service.replica(FAST).await;
     let reject = "ALTER TABLE debits ADD CONSTRAINT reject CHECK (false)";
     service.execute(reject).await;
-    let answer = replica.stream(KEY, PROMPT).await.answer().await;
-    assert_eq!((answer.end, answer.finish_reason), ("error", Value::Null));
+    let events = replica.stream(KEY, PROMPT).await;
+    service.until_logged("violates check constraint").await;
 
     let accept = "ALTER TABLE debits DROP CONSTRAINT reject";
     service.execute(accept).await;
-    assert_retry_completes(&service, &replica, 2).await;
+    assert_eq!(events.answer().await.end, "[DONE]");
+    assert_retry_completes(&service, &replica, 1).await;
+}
+
+/// After a failover, a new connection can still lead to the old primary, which is now a standby.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_debit_does_not_keep_a_connection_that_is_read_only() {
+    let (service, proxy) = Service::on_own_server();
+    let replica = service.replica(FAST).await;
+    // A session keeps the setting with which it has begun.
+    let read_only = "ALTER ROLE postgres SET default_transaction_read_only = on";
+    service.execute(read_only).await;
+    proxy.cut();
+    proxy.pass();
+    let events = replica.stream(None, PROMPT).await;
+    service.until_logged("INSERT in a read-only").await;
+
+    let writable = "BEGIN READ WRITE; ALTER ROLE postgres RESET ALL; COMMIT";
+    service.execute(writable).await;
+    assert_eq!(events.answer().await.end, "[DONE]");
+    let next = replica.stream(None, PROMPT).await;
+    assert_eq!(next.answer().await.end, "[DONE]");
+    assert_eq!(service.debits().await, [10, 10]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_is_billed_once_although_the_reply_to_its_commit_was_lost() {
+    for key in [KEY, None] {
+        let (service, proxy) = Service::on_own_server();
+        let replica = service.replica(FAST).await;
+        proxy.lose_reply_to(b"COMMIT\0", Then::Close);
+        let answer = replica.stream(key, PROMPT).await.answer().await;
+        assert_eq!(answer.end, "[DONE]", "{key:?}");
+        assert_eq!(service.debits().await, [10], "{key:?}");
+        service.until_logged("a debit will be tried again").await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -204,80 +246,19 @@ async fn an_abandoned_request_counts_towards_the_limit_until_it_is_debited() {
     assert_eq!(service.model_calls(), 1);
 }
 
-/// While eight answers run, the server executes `fault`, and then accepts no new connection.
-async fn assert_debited_at_the_connection_limit(fault: &'static str) {
-    let service = Service::with_max_connections(40);
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
+    let (service, proxy) = Service::on_own_server();
     let replica = service.replica(SLOW).await;
-    // The lock makes the debits overlap, so that each needs its own connection.
-    let lock = service.block_debits().await;
-    assert!(service.debits().await.is_empty());
     let mut streams = Vec::new();
     for _ in 0..8 {
         streams.push(replica.stream(None, &"word ".repeat(30)).await);
     }
-    service.execute(fault).await;
-    let _taken = service.take_free_connections().await;
-    for events in &mut streams {
-        for _ in 0..30 {
-            events.next().await.unwrap();
-        }
-    }
-    lock.rollback().await.unwrap();
+    proxy.set_new_connections(NewConnections::Refused);
     for events in streams {
         assert_eq!(events.answer().await.end, "[DONE]");
     }
     assert_eq!(service.debits().await, [30; 8]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn answers_are_debited_while_the_database_accepts_no_new_connection() {
-    assert_debited_at_the_connection_limit("SELECT").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_debit_whose_connection_cannot_be_replaced_takes_another_one() {
-    let close_half = "SELECT pg_terminate_backend(pid, 10000) FROM
-                      (SELECT pid FROM pg_stat_activity WHERE state = 'idle' LIMIT 10) AS idle";
-    assert_debited_at_the_connection_limit(close_half).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_debit_waits_for_a_connection_that_opens_slowly() {
-    let service = Service::with_max_connections(40);
-    let replica = service.replica(SLOW).await;
-    let events = replica.stream(None, &"word ".repeat(30)).await;
-    for fault in [
-        "ALTER SYSTEM SET post_auth_delay = 4",
-        "SELECT pg_reload_conf()",
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE state = 'idle'",
-    ] {
-        service.execute(fault).await;
-    }
-    assert_eq!(events.answer().await.end, "[DONE]");
-    assert_eq!(service.debits().await, [30]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_lacks_connections_for_its_debits_does_not_start() {
-    let service = Service::with_max_connections(15);
-    let exit = service.spawn(FAST).wait_with_output();
-    let output = timeout(Duration::from_mins(1), exit).await;
-    let output = output.expect("the replica has started").unwrap();
-    assert!(!output.status.success() && output.stdout.is_empty());
-    let log = service.log();
-    assert!(log.contains("`max_connections`"), "{log}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_idle_replica_replaces_the_connections_that_its_debits_have_lost() {
-    let service = Service::new().await;
-    let _replica = service.replica(FAST).await;
-    let close = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity
-                 WHERE datname = current_database() AND pid <> pg_backend_pid()";
-    assert!(service.count(close).await >= 20);
-    let sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database()";
-    let has_replaced_some = async || service.count(sessions).await >= 5;
-    eventually("the replica has reconnected", has_replaced_some).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,16 +1,17 @@
 //! Replicas of the example, their database, and a client that reads their events.
 
-use std::{any::Any, fs, process::Stdio, time::Duration};
+use std::{any::Any, fs, net::Ipv4Addr, process::Stdio, time::Duration};
 
 use idempotent_tests::{
     example::{address, binary, send_signal},
     postgres::{PostgresDatabase, PostgresServer},
+    proxy::Proxy,
     wait::eventually,
 };
 use reqwest::{Client, RequestBuilder, Response};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sqlx::{Connection as _, PgConnection, PgPool, Postgres, Transaction};
+use sqlx::{PgPool, Postgres, Transaction};
 use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 
@@ -28,10 +29,12 @@ impl Service {
         Self::on(database.pool(2), database.url().to_owned(), database)
     }
 
-    /// A service with a server of its own.
-    pub(super) fn with_max_connections(limit: u32) -> Self {
-        let server = PostgresServer::with(&["fsync = off", &format!("max_connections = {limit}")]);
-        Self::on(server.pool(2), server.url(), server)
+    /// A service with a server of its own, which the replicas reach through the proxy.
+    pub(super) fn on_own_server() -> (Self, Proxy) {
+        let server = PostgresServer::with(&["fsync = off"]);
+        let proxy = Proxy::to((Ipv4Addr::LOCALHOST, server.port()).into());
+        let url = format!("postgres://postgres@{}/postgres", proxy.address());
+        (Self::on(server.pool(2), url, server), proxy)
     }
 
     fn on(pool: PgPool, url: String, database: impl Any) -> Self {
@@ -44,9 +47,9 @@ impl Service {
     }
 
     /// `args` are separated by spaces.
-    pub(super) fn spawn(&self, args: &str) -> Child {
+    pub(super) async fn replica(&self, args: &str) -> Replica {
         let log = fs::File::options().append(true).open(self.log.path());
-        Command::new(binary("streaming"))
+        let mut process = Command::new(binary("streaming"))
             .args(["--listen", "127.0.0.1:0"])
             .args(args.split(' '))
             .env("DATABASE_URL", &self.url)
@@ -54,16 +57,12 @@ impl Service {
             .stderr(log.unwrap())
             .kill_on_drop(true)
             .spawn()
-            .unwrap()
-    }
-
-    pub(super) async fn replica(&self, args: &str) -> Replica {
-        let mut process = self.spawn(args);
+            .unwrap();
         let url = address(&mut process).await;
         Replica { process, url }
     }
 
-    pub(super) fn log(&self) -> String {
+    fn log(&self) -> String {
         fs::read_to_string(self.log.path()).unwrap()
     }
 
@@ -71,18 +70,8 @@ impl Service {
         self.log().matches("the model is called").count()
     }
 
-    /// Opens connections until the server rejects one.
-    pub(super) async fn take_free_connections(&self) -> Vec<PgConnection> {
-        let mut taken = Vec::new();
-        while let Ok(connection) = PgConnection::connect(&self.url).await {
-            taken.push(connection);
-        }
-        taken
-    }
-
-    /// The number of rows that a `SELECT` returns.
-    pub(super) async fn count(&self, sql: &'static str) -> usize {
-        sqlx::query(sql).fetch_all(&self.pool).await.unwrap().len()
+    pub(super) async fn until_logged(&self, text: &str) {
+        eventually(text, async || self.log().contains(text)).await;
     }
 
     /// The credits of each debit.
@@ -92,24 +81,22 @@ impl Service {
     }
 
     pub(super) async fn execute(&self, sql: &'static str) {
-        sqlx::query(sql).execute(&self.pool).await.unwrap();
+        sqlx::raw_sql(sql).execute(&self.pool).await.unwrap();
     }
 
     /// No debit commits before this transaction has ended.
     pub(super) async fn block_debits(&self) -> Transaction<'static, Postgres> {
-        let mut lock = self.pool.begin().await.unwrap();
-        let select = sqlx::query("SELECT FROM customers FOR UPDATE");
-        select.execute(&mut *lock).await.unwrap();
-        lock
+        self.lock("LOCK TABLE debits IN SHARE MODE").await
     }
 
-    /// No balance can be read before this transaction has ended. A debit then needs no customer.
+    /// No balance can be read before this transaction has ended.
     pub(super) async fn block_balances(&self) -> Transaction<'static, Postgres> {
-        let independent = "ALTER TABLE debits DROP CONSTRAINT debits_customer_fkey";
-        self.execute(independent).await;
+        self.lock("LOCK TABLE customers").await
+    }
+
+    async fn lock(&self, sql: &'static str) -> Transaction<'static, Postgres> {
         let mut lock = self.pool.begin().await.unwrap();
-        let statement = sqlx::query("LOCK TABLE customers");
-        statement.execute(&mut *lock).await.unwrap();
+        sqlx::query(sql).execute(&mut *lock).await.unwrap();
         lock
     }
 
