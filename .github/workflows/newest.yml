@@ -1,5 +1,5 @@
-# Other crates publish new versions without a change here, so these jobs run on a schedule. So does
-# a test that is too long for each push.
+# Other crates publish new versions without a change here, so these jobs run on a schedule. So do
+# the tests that are too long for each push.
 name: Weekly
 
 on:
@@ -95,3 +95,18 @@ jobs:
       - run: cargo test --locked --workspace --all-features --test slow_postgres -- --ignored --nocapture
         env:
           SLOW_POSTGRES_SEEDS: 1-200
+
+  # Messages outlast a half-hour outage of a service that their handler calls.
+  long-outage:
+    runs-on: ubuntu-24.04
+    # The same container as in `ci.yml`.
+    container:
+      image: rust:1.95-bookworm
+      options: --init --shm-size 1g
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends rabbitmq-server nats-server
+      - run: cargo test --locked --workspace --all-features --test brokers -- --ignored long_outage
+        env:
+          OUTAGE_MINUTES: 30

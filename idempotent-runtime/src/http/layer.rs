@@ -199,8 +199,13 @@ impl IdempotencyLayer {
     /// **Your function also decides the verdict for a 408 and a 504**, which can mean that a
     /// timeout has cancelled the handler halfway. Return `Verdict::Release` for these statuses only
     /// if it is safe to run such a handler again. Any other 5xx can hide an effect too, if the
-    /// handler returns it after a failed call or write: see
+    /// handler returns it after a failed call or write. Such a handler must return
+    /// [`Verdict::OutcomeUnknown`] itself: see
     /// [unknown outcomes](crate::guide::recipes#unknown-outcomes).
+    ///
+    /// Do not return `OutcomeUnknown` for every 5xx. That blocks the key after a harmless 503, and
+    /// if you reuse the function for a handler with `transaction`, this verdict commits the writes
+    /// that the handler has made before it failed.
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict};
@@ -209,8 +214,7 @@ impl IdempotencyLayer {
     /// let layer = IdempotencyLayer::new(runtime);
     /// let layer = layer.verdict(|response| match response.status.as_u16() {
     ///     200..=299 | 303 => Verdict::Store,
-    ///     // A handler that knows that it had no effect adds `Verdict::Release` to its 5xx.
-    ///     408 | 500..=599 => Verdict::OutcomeUnknown,
+    ///     408 | 504 => Verdict::OutcomeUnknown,
     ///     _ => Verdict::Release,
     /// });
     /// # drop(layer);

@@ -456,6 +456,10 @@ impl RuntimeBuilder {
     /// [`Err` without a status](macro@crate::idempotent#errors-without-a-status) that the attribute
     /// recognizes. Behind the layer, such an `Err` looks like any other 200, and is stored.
     ///
+    /// **[`Verdict::OutcomeUnknown`] commits a handler's transaction,** even if the handler has
+    /// made only half of its writes. So do not return it for every 5xx. Let the handler return it
+    /// after [a call whose outcome is unknown](crate::guide::recipes#unknown-outcomes).
+    ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict};
     ///

@@ -12,8 +12,9 @@ fn the_readme_and_the_front_page_begin_with_this_sample() {
     let readme = include_str!("../../../../README.md");
     let front_page = include_str!("../../../../idempotent-runtime/src/lib.rs");
     for page in [readme, &front_page.replace("//! ", "").replace("//!", "")] {
-        let first_block = page.split("```").nth(1).unwrap();
-        let (_tags, code) = first_block.split_once('\n').unwrap();
+        let blocks = page.split("```").skip(1).step_by(2);
+        let mut blocks = blocks.map(|block| block.split_once('\n').unwrap());
+        let (_tags, code) = blocks.find(|(tags, _)| tags.contains("no_run")).unwrap();
         assert_eq!(code, sample);
     }
 }
