@@ -16,12 +16,12 @@ use super::{
     page::{Layout, filled},
     problem::Problem,
 };
-use crate::operator::{JournalFilter, ParkReason};
+use crate::operator::{JournalFilter, ParkReason, route::trim};
 
 const PAGE_SIZE: usize = 50;
 
 /// The filter as the operator has typed it.
-#[derive(Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ListQuery {
     subject: String,
@@ -33,6 +33,7 @@ pub(super) struct ListQuery {
     paused: String,
     waiting: String,
     in_doubt: String,
+    overdue: String,
     older_than: String,
     stuck_for: String,
     after: String,
@@ -44,6 +45,17 @@ impl ListQuery {
         *self == Self::default()
     }
 
+    /// With a space, a subject or a reference can be somebody else's. So these two are trimmed only
+    /// for a suggestion.
+    fn similar(&self) -> Option<Self> {
+        let similar = Self {
+            subject: trim(&self.subject).to_owned(),
+            reference: trim(&self.reference).to_owned(),
+            ..self.clone()
+        };
+        (similar != *self && self.after.is_empty()).then_some(similar)
+    }
+
     fn parse(&self) -> Result<JournalFilter, Problem> {
         let mut filter = JournalFilter::new().page_size(PAGE_SIZE);
         if let Some(subject) = filled(&self.subject) {
@@ -52,13 +64,13 @@ impl ListQuery {
         if let Some(reference) = filled(&self.reference) {
             filter = filter.reference(reference);
         }
-        if let Some(name) = filled(&self.workflow) {
+        if let Some(name) = filled(trim(&self.workflow)) {
             filter = filter.workflow(name);
         }
-        if let Some(route) = filled(&self.route) {
+        if let Some(route) = filled(trim(&self.route)) {
             filter = filter.route(route);
         }
-        if let Some(name) = filled(&self.last_step) {
+        if let Some(name) = filled(trim(&self.last_step)) {
             filter = filter.last_step(name);
         }
         if let Some(parked) = flag("parked", &self.parked)? {
@@ -73,13 +85,16 @@ impl ListQuery {
         if let Some(in_doubt) = flag("in_doubt", &self.in_doubt)? {
             filter = filter.in_doubt(in_doubt);
         }
+        if let Some(overdue) = flag("overdue", &self.overdue)? {
+            filter = filter.overdue(overdue);
+        }
         if let Some(age) = age(&self.older_than)? {
             filter = filter.older_than(age);
         }
         if let Some(age) = age(&self.stuck_for)? {
             filter = filter.stuck_for(age);
         }
-        if let Some(cursor) = filled(&self.after) {
+        if let Some(cursor) = filled(trim(&self.after)) {
             filter = filter.after(cursor.parse()?);
         }
         Ok(filter)
@@ -87,12 +102,14 @@ impl ListQuery {
 }
 
 fn age(field: &str) -> Result<Option<Duration>, Problem> {
-    let age = filled(field).map(humantime::parse_duration).transpose();
+    let age = filled(trim(field))
+        .map(humantime::parse_duration)
+        .transpose();
     age.map_err(|_| Problem::invalid("the age must be a duration such as 15m, 2h or 3d"))
 }
 
 fn flag(name: &str, field: &str) -> Result<Option<bool>, Problem> {
-    let flag = filled(field).map(str::parse).transpose();
+    let flag = filled(trim(field)).map(str::parse).transpose();
     flag.map_err(|_| Problem::invalid(format!("`{name}` must be `true` or `false`")))
 }
 
@@ -102,6 +119,8 @@ pub(super) struct JournalListView {
     next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     total: Option<usize>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    suggestions: Vec<JournalView>,
 }
 
 #[derive(Template)]
@@ -115,14 +134,15 @@ struct ListPage<'a> {
 pub(super) async fn page(
     State(admin): State<Admin>,
     mut layout: Layout,
-    Query(query): Query<ListQuery>,
-) -> Response {
+    query: Result<Query<ListQuery>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let Query(query) = query?;
     let list = layout.value_or_banner(read(&admin, &query).await);
-    layout.render(&ListPage {
+    Ok(layout.render(&ListPage {
         layout: &layout,
         query,
         list,
-    })
+    }))
 }
 
 pub(super) async fn json(
@@ -139,12 +159,17 @@ async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalListView, Probl
         _ => None,
     };
     let page = operator.journals(&filter).await?;
+    let suggestions = match query.similar().filter(|_| page.journals.is_empty()) {
+        Some(similar) => operator.journals(&similar.parse()?).await?.journals,
+        None => Vec::new(),
+    };
     Ok(JournalListView {
         journals: page
             .journals
             .into_iter()
             .map(JournalView::for_list)
             .collect(),
+        suggestions: suggestions.into_iter().map(JournalView::for_list).collect(),
         next: page.next.map(|cursor| cursor.to_string()),
         total,
     })

@@ -1,7 +1,5 @@
 //! Open and closed journals, as the pages and the API show them.
 
-use std::time::{Duration, SystemTime};
-
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -10,9 +8,6 @@ use crate::operator::{
     ClosedJournal, JournalLabel, OpenJournal, ParkReason, RecordedStep, StepKind, StepOutcome,
     WorkflowStatus,
 };
-
-/// A worker that runs and has free slots begins a due attempt well within this time.
-const OVERDUE_AFTER: Duration = Duration::from_mins(1);
 
 #[derive(Serialize)]
 pub(super) struct JournalView {
@@ -140,14 +135,13 @@ impl RequestState {
             matches!(step.outcome, StepOutcome::InDoubt { retry_deadline: Some(deadline), .. }
                 if !(step.first_try..deadline).contains(&store_time))
         });
-        let is_overdue = |due: SystemTime| due + OVERDUE_AFTER < store_time;
         match &journal.workflow {
             Some(workflow) if workflow.is_paused => Self::Paused,
             _ if journal.is_running => Self::Running,
             Some(workflow) if workflow.parked.is_some() => Self::Parked,
             // The next attempt will park the workflow.
             Some(_) if needs_decision => Self::OutcomeUnknown,
-            Some(workflow) if workflow.next_attempt.is_some_and(is_overdue) => Self::Overdue,
+            Some(workflow) if workflow.is_overdue => Self::Overdue,
             Some(_) if journal.waiting_step().is_some() => Self::Waiting,
             Some(_) => Self::Scheduled,
             None => Self::OutcomeUnknown,
@@ -277,6 +271,19 @@ impl From<ClosedJournal> for ClosedJournalView {
             opened_at: Timestamp(journal.opened_at),
             steps: journal.steps.into_iter().map(StepView::from).collect(),
         }
+    }
+}
+
+impl ClosedJournalView {
+    pub(super) fn has_skipped_step(&self) -> bool {
+        self.steps.iter().any(|step| step.skipped)
+    }
+
+    /// A cancel can end a workflow this way without skipping a step.
+    pub(super) fn has_closed_payment(&self) -> bool {
+        let waits = self.steps.iter().filter(|step| step.kind == StepKind::Wait);
+        let mut results = waits.filter_map(|step| step.result.as_ref());
+        results.any(|result| result.get() == r#""closed""#)
     }
 }
 

@@ -3,94 +3,95 @@
 use askama::Template;
 use axum::{
     Form, Json,
-    extract::{State, rejection::JsonRejection},
-    http::StatusCode,
+    extract::{
+        State,
+        rejection::{FormRejection, JsonRejection},
+    },
     response::{IntoResponse as _, Redirect, Response},
 };
-use serde::Deserialize;
+use serde::Serialize;
 
 use super::{
     Admin,
+    journal_view::{LabelView, RequestState},
     page::{Layout, filled},
     problem::Problem,
-    request::RequestView,
+    request::show_found,
+    request_view::RequestView,
+    search::{Miss, Search, not_found},
 };
-use crate::{
-    key::{StorageKey, Subject},
-    operator::OperatorHandle,
-    runtime::IdempotencyRuntime,
-};
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct Lookup {
-    id: String,
-    caller: String,
-    route: String,
-    key: String,
-    once: String,
-    workflow_id: String,
-}
-
-impl Lookup {
-    async fn find(&self, runtime: &IdempotencyRuntime) -> Result<StorageKey, Problem> {
-        match [&self.id, &self.key, &self.once, &self.workflow_id].map(|field| filled(field)) {
-            [Some(id), None, None, None] => Ok(id.trim().parse()?),
-            [None, Some(key), None, None] => {
-                let caller = filled(&self.caller).map(Subject::new);
-                let id = runtime
-                    .operator()
-                    .id_of(caller.as_ref(), &self.route, key)
-                    .await?;
-                let detail = "nothing is stored for this caller, route and key. If all three are \
-                    exact, the key is unused, its request has failed, or its record has expired";
-                id.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, detail))
-            }
-            [None, None, Some(key), None] => Ok(OperatorHandle::id_of_once(key)),
-            [None, None, None, Some(id)] => OperatorHandle::id_of_workflow(id).ok_or_else(|| {
-                Problem::invalid(
-                    "no workflow can have this id: copy it from `start` or `steps.id()`",
-                )
-            }),
-            _ => Err(Problem::invalid(
-                "a lookup needs exactly one of `id`, `key`, `once` and `workflow_id`",
-            )),
-        }
-    }
-}
 
 #[derive(Template)]
 #[template(path = "admin/lookup.html")]
 struct LookupPage<'a> {
     layout: &'a Layout,
-    lookup: Lookup,
+    lookup: Search,
+    miss: Option<Miss>,
+}
+
+/// A request or a problem, with the fields that explain a miss.
+#[derive(Serialize)]
+struct Explained<T> {
+    #[serde(flatten)]
+    answer: T,
+    #[serde(flatten)]
+    miss: Option<Miss>,
 }
 
 pub(super) async fn page(layout: Layout) -> Response {
     layout.render(&LookupPage {
         layout: &layout,
-        lookup: Lookup::default(),
+        lookup: Search::default(),
+        miss: None,
     })
 }
 
 pub(super) async fn submit(
     State(admin): State<Admin>,
-    mut layout: Layout,
-    Form(lookup): Form<Lookup>,
-) -> Response {
-    match layout.value_or_banner(lookup.find(&admin.runtime).await) {
-        Some(id) => Redirect::to(&format!("request?id={id}")).into_response(),
-        None => layout.render(&LookupPage {
-            layout: &layout,
-            lookup,
-        }),
+    layout: Layout,
+    form: Result<Form<Search>, FormRejection>,
+) -> Result<Response, Problem> {
+    let Form(lookup) = form?;
+    let found = lookup.find(&admin.runtime).await;
+    let miss = lookup.explain_miss(&admin.runtime, &found).await;
+    let problem = match found {
+        Ok(request) if request.state == RequestState::Free => not_found(),
+        Ok(request) => return Ok(show_hit(&admin, &layout, request, &lookup)),
+        Err(problem) => problem,
+    };
+    let layout = layout.with_banner(problem);
+    Ok(layout.render(&LookupPage {
+        layout: &layout,
+        lookup,
+        miss,
+    }))
+}
+
+/// Only a workflow stores its caller and its route. Any other request is shown without a redirect,
+/// because a caller in an address would be logged, and could be changed.
+fn show_hit(admin: &Admin, layout: &Layout, request: RequestView, lookup: &Search) -> Response {
+    let has_label = request.label().is_some_and(|label| !label.route.is_empty());
+    if has_label || lookup.key.is_empty() {
+        return Redirect::to(&format!("request?id={}", request.id)).into_response();
     }
+    let searched = LabelView {
+        route: lookup.corrected().route,
+        subject: filled(&lookup.caller).map(str::to_owned),
+        reference: None,
+        start_id: None,
+    };
+    show_found(admin, layout, request, searched)
 }
 
 pub(super) async fn json(
     State(admin): State<Admin>,
-    lookup: Result<Json<Lookup>, JsonRejection>,
-) -> Result<Json<RequestView>, Problem> {
-    let id = lookup?.find(&admin.runtime).await?;
-    RequestView::read(&admin.runtime, id).await.map(Json)
+    lookup: Result<Json<Search>, JsonRejection>,
+) -> Result<Response, Problem> {
+    let Json(lookup) = lookup?;
+    let found = lookup.find(&admin.runtime).await;
+    let miss = lookup.explain_miss(&admin.runtime, &found).await;
+    Ok(match &found {
+        Ok(answer) => Json(Explained { answer, miss }).into_response(),
+        Err(answer) => answer.response_with(&Explained { answer, miss }),
+    })
 }

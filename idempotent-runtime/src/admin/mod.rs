@@ -8,13 +8,16 @@ mod access;
 mod overview;
 mod journal_list;
 mod lookup;
+mod search;
 mod request;
+mod request_view;
 mod steering;
 mod decision;
 #[cfg(feature = "messages")]
 mod outbox;
 mod journal_view;
 mod page;
+mod notice;
 mod operator;
 mod problem;
 
@@ -110,7 +113,16 @@ impl Admin {
     pub fn into_router(self) -> Router {
         // All pages are in one directory and use relative links. So they need not know the path of
         // the router, which can have parameters or be rewritten by a proxy.
-        let router = Router::new()
+        let pages = Router::new()
+            .route("/overview", get(overview::page))
+            .route("/journals", get(journal_list::page))
+            .route("/request", get(request::page).post(request::decide))
+            .route("/workflow", get(request::page).post(request::steer))
+            .route("/lookup", get(lookup::page).post(lookup::submit));
+        #[cfg(feature = "messages")]
+        let pages = pages.route("/outbox", get(outbox::page).post(outbox::submit));
+        let router = pages
+            .route_layer(from_fn_with_state(self.clone(), page::show_problem))
             .route("/", get(redirect_to_overview))
             // A layer that trims trailing slashes makes `/admin/` look like `/admin`. The redirect
             // then leads a browser to `/admin/admin/overview`.
@@ -118,11 +130,6 @@ impl Admin {
                 "/{root}/overview",
                 get(async || Redirect::to("../overview")),
             )
-            .route("/overview", get(overview::page))
-            .route("/journals", get(journal_list::page))
-            .route("/request", get(request::page).post(request::decide))
-            .route("/workflow", get(request::page).post(request::steer))
-            .route("/lookup", get(lookup::page).post(lookup::submit))
             .route("/style.css", get(([(CONTENT_TYPE, "text/css")], STYLE)))
             .route(
                 "/script.js",
@@ -134,9 +141,7 @@ impl Admin {
             .route("/api/workflow", post(steering::json))
             .route("/api/lookup", post(lookup::json));
         #[cfg(feature = "messages")]
-        let router = router
-            .route("/outbox", get(outbox::page).post(outbox::submit))
-            .route("/api/outbox", get(outbox::json).post(outbox::submit_json));
+        let router = router.route("/api/outbox", get(outbox::json).post(outbox::submit_json));
         router
             .route_layer(from_fn(access::reject_cross_origin))
             .route_layer(from_fn_with_state(

@@ -1,21 +1,23 @@
 //! The stuck and dead events of the outbox.
 
+use std::collections::HashMap;
+
 use askama::Template;
 use async_trait::async_trait;
 use axum::{
     Extension, Form, Json,
     extract::{
         Query, State,
-        rejection::{JsonRejection, QueryRejection},
+        rejection::{FormRejection, JsonRejection, QueryRejection},
     },
     http::StatusCode,
-    response::{IntoResponse as _, Redirect, Response},
+    response::Response,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    Admin,
+    Admin, notice,
     operator::Operator,
     page::{Layout, Seconds},
     problem::Problem,
@@ -24,6 +26,7 @@ use crate::{
     error::Error,
     messages::{
         FailedEventFilter, FailedEventId, FailedEventPage, FailedState, Outbox, OutboxStats,
+        skipped_event::{SkipReason, SkippedEvent},
     },
     store::SqlDatabase,
 };
@@ -41,6 +44,7 @@ pub(super) trait AnyOutbox: Send + Sync {
         action: Action,
         ids: &[FailedEventId],
     ) -> Result<Vec<FailedEventId>, Error>;
+    async fn explain(&self, action: Action, skipped: &[FailedEventId]) -> Vec<SkippedEvent>;
 }
 
 #[async_trait]
@@ -63,6 +67,10 @@ impl<DB: SqlDatabase> AnyOutbox for Outbox<DB> {
             Action::Discard => self.discard(ids).await,
         }
     }
+
+    async fn explain(&self, action: Action, skipped: &[FailedEventId]) -> Vec<SkippedEvent> {
+        self.explain_skipped(skipped, action == Action::Retry).await
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -70,10 +78,6 @@ impl<DB: SqlDatabase> AnyOutbox for Outbox<DB> {
 pub(super) struct OutboxQuery {
     state: Option<FailedState>,
     after: Option<FailedEventId>,
-    // The redirect after a change sets these numbers.
-    retried: usize,
-    discarded: usize,
-    skipped: usize,
 }
 
 impl OutboxQuery {
@@ -105,7 +109,7 @@ struct EventView {
     last_error: String,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Action {
     Retry,
@@ -118,12 +122,17 @@ pub(super) struct OutboxChange {
     action: Option<Action>,
     ids: Vec<FailedEventId>,
     reason: String,
+    /// How the form has shown each event. The outbox cannot name an event that is gone.
+    #[serde(skip)]
+    names: HashMap<FailedEventId, String>,
 }
 
 #[derive(Serialize)]
 pub(super) struct ChangeReport {
     changed: Vec<FailedEventId>,
     skipped: Vec<FailedEventId>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    skipped_events: Vec<SkippedEvent>,
 }
 
 impl OutboxChange {
@@ -146,7 +155,11 @@ impl OutboxChange {
             .await?;
         let mut skipped = self.ids.clone();
         skipped.retain(|id| !changed.contains(id));
-        Ok(ChangeReport { changed, skipped })
+        Ok(ChangeReport {
+            changed,
+            skipped_events: outbox(admin)?.explain(action, &skipped).await,
+            skipped,
+        })
     }
 }
 
@@ -157,6 +170,27 @@ struct OutboxPage<'a> {
     query: OutboxQuery,
     list: Option<EventList>,
     draft: OutboxChange,
+    outcome: Outcome,
+}
+
+/// What the operator has just done.
+#[derive(Default)]
+struct Outcome {
+    /// The action, and how many events it has changed.
+    changed: Option<(Action, usize)>,
+    skipped: Vec<SkippedEvent>,
+    names: HashMap<FailedEventId, String>,
+}
+
+impl Outcome {
+    fn name(&self, event: &SkippedEvent) -> String {
+        let stored = event.event_type.as_ref().zip(event.message_id.as_ref());
+        let stored = stored.map(|(event_type, id)| format!("{event_type} {id}"));
+        match stored.as_ref().or_else(|| self.names.get(&event.id)) {
+            Some(name) => format!("Event {} ({name})", event.id),
+            None => format!("Event {}", event.id),
+        }
+    }
 }
 
 impl OutboxPage<'_> {
@@ -172,21 +206,30 @@ impl OutboxPage<'_> {
 pub(super) async fn page(
     State(admin): State<Admin>,
     layout: Layout,
-    Query(query): Query<OutboxQuery>,
-) -> Response {
-    show(&admin, layout, query, OutboxChange::default()).await
+    query: Result<Query<OutboxQuery>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let outcome = Outcome {
+        changed: layout.notice(),
+        ..Outcome::default()
+    };
+    Ok(show(&admin, layout, query?.0, OutboxChange::default(), outcome).await)
 }
 
 pub(super) async fn submit(
     State(admin): State<Admin>,
     mut layout: Layout,
-    Query(query): Query<OutboxQuery>,
+    query: Result<Query<OutboxQuery>, QueryRejection>,
     // `Form` cannot read a repeated field into a struct.
-    Form(fields): Form<Vec<(String, String)>>,
+    fields: Result<Form<Vec<(String, String)>>, FormRejection>,
 ) -> Result<Response, Problem> {
+    let (Query(query), Form(fields)) = (query?, fields?);
     let mut change = OutboxChange::default();
     let mut is_confirmed = false;
     for (name, value) in fields {
+        if let Some(id) = name.strip_prefix("name.") {
+            change.names.insert(id.parse()?, value);
+            continue;
+        }
         match (name.as_str(), value.as_str()) {
             ("id", id) => change.ids.push(id.parse()?),
             ("action", "retry") => change.action = Some(Action::Retry),
@@ -202,19 +245,19 @@ pub(super) async fn submit(
         Err(Problem::unconfirmed())
     };
     let Some(report) = layout.value_or_banner(applied) else {
-        return Ok(show(&admin, layout, query, change).await);
+        return Ok(show(&admin, layout, query, change, Outcome::default()).await);
     };
-    let done = match change.action {
-        Some(Action::Discard) => "discarded",
-        _ => "retried",
+    let changed = change.action.map(|action| (action, report.changed.len()));
+    if report.skipped.is_empty() {
+        return Ok(notice::redirect(query.first_page(), &changed));
+    }
+    // The names of the skipped events may not fit into the cookie of a notice.
+    let outcome = Outcome {
+        changed: changed.filter(|_| !report.changed.is_empty()),
+        skipped: report.skipped_events,
+        names: change.names,
     };
-    let location = format!(
-        "{}{done}={}&skipped={}",
-        query.first_page(),
-        report.changed.len(),
-        report.skipped.len()
-    );
-    Ok(Redirect::to(&location).into_response())
+    Ok(show(&admin, layout, query, OutboxChange::default(), outcome).await)
 }
 
 pub(super) async fn json(
@@ -237,6 +280,7 @@ async fn show(
     mut layout: Layout,
     query: OutboxQuery,
     draft: OutboxChange,
+    outcome: Outcome,
 ) -> Response {
     let list = layout.value_or_banner(read(admin, &query).await);
     layout.render(&OutboxPage {
@@ -244,6 +288,7 @@ async fn show(
         query,
         list,
         draft,
+        outcome,
     })
 }
 

@@ -8,14 +8,20 @@ use std::{
 use askama::Template;
 use axum::{
     Extension,
-    extract::{FromRequestParts, rejection::ExtensionRejection},
+    extract::{FromRequestParts, Request, rejection::ExtensionRejection},
     http::{StatusCode, request::Parts},
+    middleware::Next,
     response::{Html, IntoResponse as _, Response},
 };
 use humantime::format_rfc3339_seconds;
-use serde::{Serialize, Serializer};
+use serde::{Serialize, Serializer, de::DeserializeOwned};
 
-use super::{Admin, operator::Operator, problem::Problem};
+use super::{
+    Admin,
+    notice::{self, Notice},
+    operator::Operator,
+    problem::Problem,
+};
 
 /// The values of `layout.html`.
 pub(super) struct Layout {
@@ -23,9 +29,15 @@ pub(super) struct Layout {
     pub(super) has_outbox: bool,
     /// Shown above the page. It also sets the status of the response.
     pub(super) problem: Option<Problem>,
+    notice: Option<Notice>,
 }
 
 impl Layout {
+    /// The report of the change that has led to this page.
+    pub(super) fn notice<T: DeserializeOwned>(&self) -> Option<T> {
+        self.notice.as_ref()?.read()
+    }
+
     pub(super) fn with_banner(mut self, problem: Problem) -> Self {
         self.problem = Some(problem);
         self
@@ -43,13 +55,17 @@ impl Layout {
             .problem
             .as_ref()
             .map_or(StatusCode::OK, |problem| problem.status);
-        match page.render() {
+        let mut response = match page.render() {
             Ok(html) => (status, Html(html)).into_response(),
             Err(error) => {
                 let detail = format!("the page cannot be rendered: {error}");
                 Problem::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
             }
+        };
+        if self.notice.is_some() {
+            notice::remove(&mut response);
         }
+        response
     }
 }
 
@@ -65,8 +81,25 @@ impl FromRequestParts<Admin> for Layout {
             #[cfg(not(feature = "messages"))]
             has_outbox: false,
             problem: None,
+            notice: Notice::of_request(&parts.headers),
         })
     }
+}
+
+#[derive(Template)]
+#[template(path = "admin/problem.html")]
+struct ProblemPage<'a> {
+    layout: &'a Layout,
+}
+
+/// Turns the problem details that the handler of a page has returned into a page.
+pub(super) async fn show_problem(layout: Layout, request: Request, next: Next) -> Response {
+    let mut response = next.run(request).await;
+    let Some(problem) = response.extensions_mut().remove() else {
+        return response;
+    };
+    let layout = layout.with_banner(problem);
+    layout.render(&ProblemPage { layout: &layout })
 }
 
 /// A form sends an empty string for a field that was not filled in.
@@ -76,7 +109,7 @@ pub(super) fn filled(field: &str) -> Option<&str> {
 
 /// A duration: a number in JSON, and `3 h 12 min` on a page.
 #[derive(Serialize)]
-pub(super) struct Seconds(u64);
+pub(super) struct Seconds(pub(super) u64);
 
 impl From<Duration> for Seconds {
     fn from(duration: Duration) -> Self {

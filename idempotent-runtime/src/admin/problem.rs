@@ -3,8 +3,8 @@
 use std::fmt;
 
 use axum::{
-    Json,
-    extract::rejection::{JsonRejection, QueryRejection},
+    Extension, Json,
+    extract::rejection::{FormRejection, JsonRejection, QueryRejection},
     http::{StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::error::{Error, ErrorKind};
 
+#[derive(Clone)]
 pub(super) struct Problem {
     pub(super) status: StatusCode,
     detail: String,
@@ -53,6 +54,18 @@ impl Problem {
         Self::new(StatusCode::CONFLICT, detail)
     }
 
+    /// Returns problem details with this body, which can have further fields.
+    pub(super) fn response_with(&self, body: &impl Serialize) -> Response {
+        let content_type = [(CONTENT_TYPE, "application/problem+json")];
+        (
+            self.status,
+            content_type,
+            Extension(self.clone()),
+            Json(body),
+        )
+            .into_response()
+    }
+
     pub(super) fn of_change(error: Error) -> Self {
         match error.kind() {
             ErrorKind::Conflict => Self::stale(),
@@ -85,8 +98,25 @@ impl From<JsonRejection> for Problem {
 
 impl From<QueryRejection> for Problem {
     fn from(rejection: QueryRejection) -> Self {
-        Self::new(rejection.status(), rejection.body_text())
+        let reason = rejection.body_text();
+        let detail = format!("the query string is not valid: {}", cause(&reason));
+        Self::new(rejection.status(), detail)
     }
+}
+
+impl From<FormRejection> for Problem {
+    fn from(rejection: FormRejection) -> Self {
+        let reason = rejection.body_text();
+        let detail = format!("the form is not valid: {}", cause(&reason));
+        Self::new(rejection.status(), detail)
+    }
+}
+
+/// Keeps the part of Axum's text that names the field.
+fn cause(reason: &str) -> &str {
+    let rest = reason.strip_prefix("Failed to deserialize");
+    let parts = rest.and_then(|rest| rest.split_once(": "));
+    parts.map_or(reason, |(_, cause)| cause)
 }
 
 /// Writes the detail as a sentence.
@@ -110,11 +140,6 @@ impl Serialize for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        (
-            self.status,
-            [(CONTENT_TYPE, "application/problem+json")],
-            Json(self),
-        )
-            .into_response()
+        self.response_with(&self)
     }
 }

@@ -3,9 +3,12 @@
 use askama::Template;
 use axum::{
     Form, Json,
-    extract::{Query, State, rejection::QueryRejection},
+    extract::{
+        Query, State,
+        rejection::{FormRejection, QueryRejection},
+    },
     http::StatusCode,
-    response::{IntoResponse as _, Redirect, Response},
+    response::Response,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,86 +19,44 @@ use super::{
         ClosedJournalView, DecisionKind, JournalView, LabelView, RequestState, StepView,
         WorkflowAction, WorkflowView,
     },
-    page::{Layout, Timestamp},
+    notice,
+    page::{Layout, Seconds},
     problem::Problem,
+    request_view::{MISS_REASONS, NO_PROOF, RequestView},
     steering::SteeringForm,
 };
 use crate::{
     key::StorageKey,
-    operator::{KeyState, ParkReason, StepKind},
-    runtime::IdempotencyRuntime,
+    operator::{ParkReason, StepKind},
 };
 
 #[derive(Deserialize)]
 pub(super) struct RequestQuery {
     id: String,
-    // The redirect after a change sets one of these fields.
-    decided: Option<DecisionKind>,
-    steered: Option<WorkflowAction>,
 }
 
-#[derive(Serialize)]
-pub(super) struct RequestView {
-    id: String,
-    state: RequestState,
-    journal: Option<JournalView>,
-    closed_journal: Option<ClosedJournalView>,
-    response: Option<ResponseView>,
-}
-
-/// The body and the headers of a stored response are never shown.
-#[derive(Serialize)]
-struct ResponseView {
-    status: u16,
-    at: Timestamp,
-}
-
-impl RequestView {
-    pub(super) async fn read(
-        runtime: &IdempotencyRuntime,
-        id: StorageKey,
-    ) -> Result<Self, Problem> {
-        let journal = runtime.operator().journal(id).await?.map(JournalView::from);
-        let mut closed_journal = None;
-        let mut response = None;
-        let state = match &journal {
-            Some(journal) => journal.state,
-            None => match runtime.operator().find(id).await? {
-                Some(KeyState::Finished { status, at }) => {
-                    closed_journal = runtime.operator().closed_journal(id).await?.map(Into::into);
-                    response = Some(ResponseView {
-                        status: status.as_u16(),
-                        at: Timestamp(at),
-                    });
-                    RequestState::Finished
-                }
-                Some(KeyState::Running) => RequestState::Running,
-                // The journal was opened between the two reads.
-                Some(KeyState::Unfinished) => RequestState::Scheduled,
-                Some(KeyState::OutcomeUnknown) => RequestState::OutcomeUnknown,
-                None => RequestState::Free,
-            },
-        };
-        Ok(Self {
-            id: id.to_string(),
-            state,
-            journal,
-            closed_journal,
-            response,
-        })
+impl RequestQuery {
+    fn id(&self) -> Result<StorageKey, Problem> {
+        Ok(self.id.trim().parse()?)
     }
+}
 
-    fn version(&self) -> Option<&str> {
-        self.journal.as_ref()?.version.as_deref()
-    }
+/// What the operator has just done.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Change {
+    Decided(DecisionKind),
+    Steered(WorkflowAction),
 }
 
 #[derive(Template)]
 #[template(path = "admin/request.html")]
 struct RequestPage<'a> {
     layout: &'a Layout,
-    query: RequestQuery,
+    id: String,
     request: Option<RequestView>,
+    /// The caller and the route of the lookup, for a request that stores neither.
+    searched: Option<LabelView>,
+    retention: Seconds,
     /// A rejected form that the operator can send again.
     draft: Option<DecisionForm>,
     /// A rejected form for an earlier version. It can only be copied from, because the last step
@@ -105,6 +66,33 @@ struct RequestPage<'a> {
 }
 
 impl RequestPage<'_> {
+    fn change(&self) -> Option<Change> {
+        let (id, change): (String, _) = self.layout.notice()?;
+        (self.request.as_ref()?.id == id).then_some(change)
+    }
+
+    fn has_state(&self, state: RequestState) -> bool {
+        self.request
+            .as_ref()
+            .is_some_and(|request| request.state == state)
+    }
+
+    /// True if an attempt comes without an operator, and changes the version of the journal.
+    fn is_active(&self) -> bool {
+        use RequestState::{Overdue, Running, Scheduled, Waiting};
+
+        let states = [Running, Waiting, Scheduled, Overdue];
+        self.workflow().is_some() && states.into_iter().any(|state| self.has_state(state))
+    }
+
+    fn may_try_again(&self) -> bool {
+        let is_only_try = |step: &StepView| {
+            let deadline = step.retry_deadline.as_ref();
+            deadline.is_some_and(|deadline| deadline.0 <= step.last_try.0)
+        };
+        self.is_active() && !self.last_step().is_some_and(is_only_try)
+    }
+
     fn journal(&self) -> Option<&JournalView> {
         self.request.as_ref()?.journal.as_ref()
     }
@@ -118,13 +106,13 @@ impl RequestPage<'_> {
     }
 
     fn label(&self) -> Option<&LabelView> {
-        let open = self.journal().map(|journal| &journal.label);
-        open.or_else(|| Some(&self.closed_journal()?.label))
+        let searched = self.searched.as_ref();
+        searched.or_else(|| self.request.as_ref()?.label())
     }
 
     fn title(&self) -> &str {
-        self.label()
-            .map_or("Request", |label| label.title(&self.query.id))
+        let label = self.request.as_ref().and_then(RequestView::label);
+        label.map_or("Request", |label| label.title(&self.id))
     }
 
     fn steps(&self) -> Option<&[StepView]> {
@@ -200,68 +188,78 @@ impl RequestPage<'_> {
 pub(super) async fn page(
     State(admin): State<Admin>,
     layout: Layout,
-    Query(query): Query<RequestQuery>,
-) -> Response {
-    show(&admin, layout, query, None, None).await
+    query: Result<Query<RequestQuery>, QueryRejection>,
+) -> Result<Response, Problem> {
+    Ok(show(&admin, layout, query?.id()?, None, None).await)
 }
 
 pub(super) async fn decide(
     State(admin): State<Admin>,
     layout: Layout,
-    Query(query): Query<RequestQuery>,
-    Form(form): Form<DecisionForm>,
+    query: Result<Query<RequestQuery>, QueryRejection>,
+    form: Result<Form<DecisionForm>, FormRejection>,
 ) -> Result<Response, Problem> {
-    let id = query.id.parse()?;
-    Ok(
-        match form.submit(&admin.runtime, &layout.operator, id).await {
-            Ok(()) => redirect(id, "decided", form.kind.as_str()),
-            Err(problem) => {
-                show(&admin, layout.with_banner(problem), query, Some(form), None).await
-            }
-        },
-    )
+    let (Form(form), id) = (form?, query?.id()?);
+    let Err(problem) = form.submit(&admin.runtime, &layout.operator, id).await else {
+        return Ok(redirect(id, Change::Decided(form.kind)));
+    };
+    Ok(show(&admin, layout.with_banner(problem), id, Some(form), None).await)
 }
 
 pub(super) async fn steer(
     State(admin): State<Admin>,
     layout: Layout,
-    Query(query): Query<RequestQuery>,
-    Form(form): Form<SteeringForm>,
+    query: Result<Query<RequestQuery>, QueryRejection>,
+    form: Result<Form<SteeringForm>, FormRejection>,
 ) -> Result<Response, Problem> {
-    let id = query.id.parse()?;
-    Ok(
-        match form.submit(&admin.runtime, &layout.operator, id).await {
-            Ok(()) => redirect(id, "steered", form.action.as_str()),
-            Err(problem) => {
-                show(&admin, layout.with_banner(problem), query, None, Some(form)).await
-            }
-        },
-    )
+    let (Form(form), id) = (form?, query?.id()?);
+    let Err(problem) = form.submit(&admin.runtime, &layout.operator, id).await else {
+        return Ok(redirect(id, Change::Steered(form.action)));
+    };
+    Ok(show(&admin, layout.with_banner(problem), id, None, Some(form)).await)
 }
 
 /// Leads to the page of the request, which then confirms the change.
-fn redirect(id: StorageKey, field: &str, change: &str) -> Response {
-    Redirect::to(&format!("request?id={id}&{field}={change}")).into_response()
+fn redirect(id: StorageKey, change: Change) -> Response {
+    notice::redirect(&format!("request?id={id}"), &(id.to_string(), change))
 }
 
 pub(super) async fn json(
     State(admin): State<Admin>,
     query: Result<Query<RequestQuery>, QueryRejection>,
 ) -> Result<Json<RequestView>, Problem> {
-    RequestView::read(&admin.runtime, query?.id.parse()?)
+    RequestView::read(&admin.runtime, query?.id()?)
         .await
         .map(Json)
+}
+
+/// Shows a request with the caller and the route by which it was found.
+pub(super) fn show_found(
+    admin: &Admin,
+    layout: &Layout,
+    request: RequestView,
+    searched: LabelView,
+) -> Response {
+    layout.render(&RequestPage {
+        layout,
+        id: request.id.clone(),
+        request: Some(request),
+        searched: Some(searched),
+        retention: admin.runtime.retention().into(),
+        draft: None,
+        stale_draft: None,
+        steering_draft: None,
+    })
 }
 
 async fn show(
     admin: &Admin,
     mut layout: Layout,
-    query: RequestQuery,
+    id: StorageKey,
     mut draft: Option<DecisionForm>,
     steering_draft: Option<SteeringForm>,
 ) -> Response {
-    let request = async { RequestView::read(&admin.runtime, query.id.parse()?).await };
-    let request = layout.value_or_banner(request.await);
+    let request = layout.value_or_banner(RequestView::read(&admin.runtime, id).await);
     let stale_draft = request
         .as_ref()
         .and_then(|request| draft.take_if(|draft| request.version() != Some(&draft.version)));
@@ -274,8 +272,10 @@ async fn show(
     }
     layout.render(&RequestPage {
         layout: &layout,
-        query,
+        id: id.to_string(),
         request,
+        searched: None,
+        retention: admin.runtime.retention().into(),
         draft,
         stale_draft,
         steering_draft,

@@ -298,6 +298,12 @@ impl Engine {
         Ok(false)
     }
 
+    /// True if a request with this key is running in this process, or is waiting for its claim.
+    #[cfg(feature = "operator")]
+    pub(crate) fn is_running(&self, key: &StorageKey) -> bool {
+        self.flights.is_running(key)
+    }
+
     /// How many handlers run now, whether or not their clients still wait.
     pub(crate) fn in_flight(&self) -> usize {
         self.runs.len()

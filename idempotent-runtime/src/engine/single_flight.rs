@@ -79,6 +79,15 @@ impl SingleFlight {
         self.0.lock().is_empty()
     }
 
+    #[cfg(feature = "operator")]
+    pub(super) fn is_running(&self, key: &StorageKey) -> bool {
+        let flight = self.0.lock().get(key).cloned();
+        flight.is_some_and(|flight| {
+            let progress = flight.progress.lock();
+            matches!(*progress, Progress::Undecided | Progress::Running(Some(_)))
+        })
+    }
+
     pub(super) fn join(&self, request: &Arc<Request>) -> FlightRole {
         match self.0.lock().entry(request.key) {
             Entry::Occupied(flight) => FlightRole::Follower(Arc::clone(flight.get())),

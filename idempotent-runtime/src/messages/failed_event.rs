@@ -312,7 +312,9 @@ impl EventRow {
     }
 }
 
-fn parse<T: DeserializeOwned>(rows: Result<Vec<String>, Failure>) -> Result<Vec<T>, Error> {
+pub(super) fn parse<T: DeserializeOwned>(
+    rows: Result<Vec<String>, Failure>,
+) -> Result<Vec<T>, Error> {
     rows.map_err(Failure::into_error)
         .map_err(unusable)?
         .iter()

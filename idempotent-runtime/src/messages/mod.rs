@@ -52,6 +52,8 @@ mod relay_loop;
 mod lease;
 mod key_search;
 mod publisher;
+#[cfg(feature = "admin")]
+pub(crate) mod skipped_event;
 mod failed_event;
 mod outbox;
 mod consumer;

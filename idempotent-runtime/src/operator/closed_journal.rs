@@ -46,15 +46,27 @@ impl OperatorHandle<'_> {
     /// [`Store`](crate::ErrorKind::Store): the store cannot be used, or the entry cannot be read.
     pub async fn closed_journal(self, id: StorageKey) -> Result<Option<ClosedJournal>, Error> {
         let store = self.runtime.engine.store();
-        let Some(Entry::Record { record, .. }) = store.get(&id).await? else {
+        match store.get(&id).await? {
+            Some(entry) => ClosedJournal::of(namespace_of(store), id, &entry),
+            None => Ok(None),
+        }
+    }
+}
+
+impl ClosedJournal {
+    pub(crate) fn of(
+        namespace: &str,
+        id: StorageKey,
+        entry: &Entry,
+    ) -> Result<Option<Self>, Error> {
+        let Entry::Record { record, .. } = entry else {
             return Ok(None);
         };
         let (Some(journal), Some(response)) = (&record.journal, record.response()) else {
             return Ok(None);
         };
         let closed = ClosedContent::read(journal)?;
-        let namespace = namespace_of(store);
-        Ok(Some(ClosedJournal {
+        Ok(Some(Self {
             id,
             label: closed.label,
             workflow: closed.workflow,

@@ -154,10 +154,11 @@ impl OperatorHandle<'_> {
         let mut reference = None;
         let decided = async {
             decision.check_json()?;
-            let mut entries = self.entries(id).await?.into_iter();
+            let snapshot = self.read_stores(id).await;
+            let mut entries = snapshot.entries.into_iter();
             let (store, entry) = entries
                 .find(|(_, entry)| entry.token() == version.0)
-                .ok_or_else(|| conflict(id))?;
+                .ok_or_else(|| snapshot.failure.unwrap_or_else(|| conflict(id)))?;
             let margin = self.runtime.settings.workflows.call_margin();
             let mut step = None;
             if let Some(journal) = open_journal(&entry)?.filter(Journal::is_quiet) {

@@ -2,7 +2,11 @@
 
 use std::{fmt, ops::ControlFlow, str::FromStr, time::Duration};
 
-use super::{OperatorHandle, open_journal::OpenJournal};
+use super::{
+    OperatorHandle,
+    open_journal::{OpenJournal, is_overdue},
+    route::Route,
+};
 use crate::{
     error::{Error, ErrorKind},
     journal::{Journal, JournalLabel, count_journals},
@@ -25,7 +29,8 @@ const MAX_PAGE_SIZE: usize = 1000;
 pub struct JournalFilter {
     older_than: Duration,
     stuck_for: Duration,
-    route: Option<String>,
+    /// As it was given, and corrected.
+    route: Option<[String; 2]>,
     subject: Option<String>,
     reference: Option<String>,
     workflow: Option<String>,
@@ -34,6 +39,7 @@ pub struct JournalFilter {
     last_step: Option<String>,
     waiting: Option<bool>,
     in_doubt: Option<bool>,
+    overdue: Option<bool>,
     after: Option<JournalCursor>,
     page_size: Option<usize>,
 }
@@ -58,9 +64,11 @@ impl JournalFilter {
     }
 
     /// Selects only journals with this [route](super::JournalLabel::route), such as
-    /// `POST /orders/{id}`.
+    /// `POST /orders/{id}`. The case of its method and its spacing are corrected.
     pub fn route(mut self, route: impl Into<String>) -> Self {
-        self.route = Some(route.into());
+        let route = route.into();
+        let corrected = Route::corrected(&route).to_string();
+        self.route = Some([route, corrected]);
         self
     }
 
@@ -118,6 +126,13 @@ impl JournalFilter {
         self
     }
 
+    /// With `true`, selects only [overdue](super::WorkflowStatus::is_overdue) workflows. With
+    /// `false`, selects all other journals.
+    pub fn overdue(mut self, overdue: bool) -> Self {
+        self.overdue = Some(overdue);
+        self
+    }
+
     /// Continues after an earlier page, with its [`next`](JournalPage::next).
     pub fn after(mut self, cursor: JournalCursor) -> Self {
         self.after = Some(cursor);
@@ -144,7 +159,6 @@ impl JournalFilter {
         let content = &journal.content;
         let workflow = content.workflow.as_ref();
         let texts = [
-            (&self.route, Some(&content.label.route)),
             (&self.subject, content.label.subject.as_ref()),
             (&self.reference, content.label.reference.as_ref()),
             (&self.workflow, workflow.map(|workflow| &workflow.name)),
@@ -157,8 +171,11 @@ impl JournalFilter {
             (self.in_doubt, journal.step_in_doubt().is_some()),
             (self.parked, is_parked && !is_paused),
             (self.paused, is_paused),
+            (self.overdue, is_overdue(journal)),
         ];
+        let route = self.route.as_ref();
         journal.stuck_age() >= self.stuck_for
+            && route.is_none_or(|spellings| spellings.contains(&content.label.route))
             && texts
                 .iter()
                 .all(|(wanted, text)| wanted.is_none() || wanted.as_ref() == *text)
@@ -266,6 +283,24 @@ impl OperatorHandle<'_> {
             filter.search(store, add).await?;
         }
         Ok(count)
+    }
+
+    /// Counts the overdue workflows among the oldest `limit` journals. No store has an index of them.
+    #[cfg(feature = "admin")]
+    pub(crate) async fn count_overdue(self, limit: usize) -> Result<usize, Error> {
+        let (mut overdue, mut read) = (0, 0);
+        if let Some(store) = self.runtime.engine.store().journals() {
+            let add = |_, journal: &Journal| {
+                overdue += usize::from(is_overdue(journal));
+                read += 1;
+                if read < limit {
+                    return ControlFlow::Continue(());
+                }
+                ControlFlow::Break(())
+            };
+            JournalFilter::new().search(store, add).await?;
+        }
+        Ok(overdue)
     }
 
     /// Lists open journals, oldest first, including those of running requests. The list of a store

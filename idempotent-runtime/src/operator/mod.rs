@@ -40,8 +40,11 @@
 mod decide;
 mod steer;
 mod list;
+mod request_id;
 mod lookup;
 mod closed_journal;
+mod snapshot;
+pub(crate) mod route;
 mod unknown_outcome;
 mod open_journal;
 
@@ -51,14 +54,14 @@ pub use self::{
     closed_journal::ClosedJournal,
     decide::Decision,
     list::{JournalCursor, JournalFilter, JournalPage},
-    lookup::KeyState,
     open_journal::{JournalVersion, OpenJournal, RecordedStep, StepOutcome, WorkflowStatus},
+    snapshot::KeyState,
 };
 use crate::{
     error::{Error, ErrorKind},
     key::StorageKey,
     runtime::{IdempotencyRuntime, Runtime},
-    store::{Entry, Store, Swap},
+    store::Swap,
 };
 pub use crate::{
     journal::{JournalLabel, ParkReason, StepKind},
@@ -85,18 +88,6 @@ pub struct OperatorHandle<'a> {
 impl fmt::Debug for OperatorHandle<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OperatorHandle").finish_non_exhaustive()
-    }
-}
-
-impl<'a> OperatorHandle<'a> {
-    /// Returns the entry of each store that has one. A key is in several stores if a deployment has
-    /// added the option `transaction` to its handler, or removed it.
-    async fn entries(self, id: StorageKey) -> Result<Vec<(&'a dyn Store, Entry)>, Error> {
-        let mut entries = Vec::new();
-        for store in &*self.runtime.engine.stores {
-            entries.extend(store.get(&id).await?.map(|entry| (&**store, entry)));
-        }
-        Ok(entries)
     }
 }
 

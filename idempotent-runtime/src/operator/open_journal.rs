@@ -15,6 +15,9 @@ use crate::{
     store::Entry,
 };
 
+/// A worker that runs and has free slots begins a due attempt well within this time.
+const OVERDUE_AFTER_MS: i64 = 60_000;
+
 /// A request that has had an effect, or may have had one, and has no final response. All times are
 /// on the clock of the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +71,9 @@ pub struct WorkflowStatus {
     /// When a worker may continue. In a wait, this is the next check. A time in the past means that
     /// no worker has begun yet. `None` while the workflow is running, paused or parked.
     pub next_attempt: Option<SystemTime>,
+    /// True if the next attempt has been due for more than a minute, because no worker runs this
+    /// workflow, or the worker does not keep up. A workflow that needs a decision is not overdue.
+    pub is_overdue: bool,
 }
 
 /// Leaves out the last error, because it can contain personal data.
@@ -80,6 +86,7 @@ impl fmt::Debug for WorkflowStatus {
             .field("parked", &self.parked)
             .field("lost_attempts", &self.lost_attempts)
             .field("next_attempt", &self.next_attempt)
+            .field("is_overdue", &self.is_overdue)
             .finish_non_exhaustive()
     }
 }
@@ -208,6 +215,7 @@ impl OpenJournal {
                     .due_at()
                     .filter(|_| !is_running)
                     .map(|due| time(Some(due))),
+                is_overdue: is_overdue(journal),
             }),
             opened_at: time(journal.opened_at),
             age: journal.age(),
@@ -264,6 +272,12 @@ pub(super) fn recorded_steps(
         }
     };
     steps.iter().enumerate().map(recorded).collect()
+}
+
+/// The due time of a running workflow is after the end of its lease.
+pub(super) fn is_overdue(journal: &Journal) -> bool {
+    let is_late = |due: UnixMillis| due.saturating_add(OVERDUE_AFTER_MS) < journal.read_at;
+    journal.due_at().is_some_and(is_late) && !journal.needs_decision()
 }
 
 pub(super) fn time(millis: Option<UnixMillis>) -> SystemTime {

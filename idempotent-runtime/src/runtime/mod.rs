@@ -289,6 +289,28 @@ impl IdempotencyRuntime {
         self.inner.engine.in_flight()
     }
 
+    /// The [`retention`](Settings::retention) that this runtime was built with, so that you can
+    /// tell your clients for how long they may retry.
+    ///
+    /// A handler or a layer can have a retention of its own. Workflows and handlers with the `key`
+    /// option ignore the setting, and keep their records for a week.
+    ///
+    /// ```
+    /// use idempotent_runtime::{Caller, IdempotencyRuntime, Settings};
+    /// use std::time::Duration;
+    ///
+    /// let settings: Settings = serde_json::from_str(r#"{ "retention": "48h" }"#)?;
+    /// let runtime = IdempotencyRuntime::builder(Caller::subject())
+    ///     .settings(settings)
+    ///     .build()?;
+    /// assert_eq!(runtime.retention(), Duration::from_hours(48));
+    /// # Ok::<(), idempotent_runtime::BoxError>(())
+    /// ```
+    #[must_use]
+    pub fn retention(&self) -> Duration {
+        self.inner.settings.retention
+    }
+
     /// Checks whether the store accepts [claims](crate::guide::glossary#requests), which reserve a
     /// key for a running request.
     ///

@@ -105,6 +105,13 @@ impl<DB: SqlDatabase> TransactionStore<DB> {
     }
 }
 
+#[cfg(all(feature = "operator", feature = "postgres"))]
+impl TransactionStore<sqlx::Postgres> {
+    pub(crate) async fn is_locked(&self, key: &StorageKey) -> Result<bool> {
+        self.sql.is_locked(key).await
+    }
+}
+
 /// The commands for a record that the application commits in its own transaction.
 #[cfg(feature = "postgres")]
 impl TransactionStore<sqlx::Postgres> {

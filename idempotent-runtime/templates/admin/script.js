@@ -21,3 +21,22 @@ if (selectAll) {
     selectAll.checked = boxes.every((box) => box.checked);
   });
 }
+
+// The second click of a double click would replace the report of the first one. The form is free
+// again after a while, because the operator may have stopped a slow request.
+for (const form of document.querySelectorAll("form[method=post]")) {
+  let sentAt = -Infinity;
+  form.addEventListener("submit", (event) => {
+    if (event.timeStamp - sentAt < 5000) {
+      event.preventDefault();
+    } else {
+      sentAt = event.timeStamp;
+    }
+  });
+  addEventListener("pageshow", () => (sentAt = -Infinity));
+}
+
+// This report is the response to a form. A reload should read the page, and not send the form again.
+if (document.getElementById("skipped")) {
+  history.replaceState(null, "", location.href);
+}

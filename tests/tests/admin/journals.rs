@@ -19,7 +19,7 @@ use idempotent_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::site::{FORM, JSON, Site, Stuck, assert_shows, json_of, next_page};
+use crate::site::{FORM, JSON, Site, Stuck, assert_omits, assert_shows, json_of, next_page};
 
 pub(crate) async fn a_retry_continues_with_the_decided_result(site: Site) {
     assert_shows(&site.get("overview").await, 200, &["No open journals"]);
@@ -188,7 +188,9 @@ pub(crate) async fn a_request_with_an_unknown_outcome_can_be_closed_but_not_stee
         &["no open journal"],
     );
     let form = stuck.form("17").replace("step_result", "close&status=201");
-    assert_eq!(site.submit(&stuck.page(), &form).await.status, 303);
+    let page = site.follow(site.submit(&stuck.page(), &form).await).await;
+    assert_shows(&page, 200, &["The decision was stored"]);
+    assert_omits(&page, &["refunded nothing"]);
     assert_shows(&send(&app, keyed("/unknown", "k", "")).await, 201, &["17"]);
 }
 

@@ -7,7 +7,11 @@
 )]
 
 mod browser;
+mod browser_notices;
 mod access;
+mod lookup;
+mod transactions;
+mod statements;
 mod journals;
 mod workflows;
 mod waits;
@@ -22,6 +26,14 @@ use self::scripted_relay::ScriptedRelay as Fixture;
 
 stores! {
     [memory, redis, postgres, sqlite] encrypted [memory, redis, postgres, sqlite] => {
+        lookup::a_call_is_found_by_any_name_even_with_scope_headers,
+        lookup::the_method_and_the_spacing_of_a_route_are_corrected,
+        lookup::text_that_cannot_be_a_route_is_rejected,
+        lookup::a_similar_caller_or_key_is_only_a_suggestion,
+        lookup::a_similar_workflow_id_or_job_is_only_a_suggestion,
+        lookup::a_miss_shows_what_was_searched_and_every_reason,
+        lookup::the_page_of_a_plain_request_shows_its_caller_and_route,
+        statements::the_overview_links_to_the_journals_that_it_counts,
         journals::a_retry_continues_with_the_decided_result,
         journals::of_two_operators_at_once_exactly_one_decides,
         journals::the_next_page_keeps_the_filter,
@@ -52,6 +64,18 @@ stores! {
         workflows::a_rejected_action_changes_nothing_and_keeps_its_reason,
         workflows::each_audit_line_has_the_reference,
         workflows::a_parked_workflow_that_is_paused_counts_only_as_paused,
+        statements::an_address_cannot_claim_a_change,
+        statements::a_notice_never_contradicts_the_state,
+        statements::a_cancel_that_skipped_nothing_says_so,
+        statements::only_a_success_is_green_and_no_record_is_kept_forever,
+        statements::the_overview_counts_overdue_workflows,
+        statements::a_form_says_when_it_needs_a_pause,
+        statements::only_a_call_that_is_sent_again_restarts_the_delay,
+        statements::a_closed_wait_is_not_pending,
+        statements::a_running_request_is_not_explained_with_another_store,
+        statements::filters_ignore_stray_spaces_but_label_another_caller,
+        statements::a_wrong_address_or_form_gets_a_page_that_names_the_field,
+        statements::the_page_and_the_program_know_the_configured_retention,
         waits::the_pages_say_what_a_workflow_waits_for_since_when_and_its_next_check,
         waits::the_page_says_what_cancel_does_to_a_wait,
         waits::a_payment_that_cannot_be_cancelled_is_stuck_and_its_page_shows_the_reason,

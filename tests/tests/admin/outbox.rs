@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::{
     scripted_relay::ScriptedRelay,
-    site::{FORM, JSON, SCRIPT, assert_escaped, assert_shows, json_of, next_page},
+    site::{FORM, JSON, SCRIPT, assert_escaped, assert_omits, assert_shows, json_of, next_page},
 };
 
 on_both! {
@@ -23,6 +23,8 @@ on_both! {
     leased_healthy_and_foreign_events_are_skipped
     a_rejected_change_keeps_the_events_and_the_input
     the_next_page_has_the_remaining_events
+    a_skipped_event_is_named_with_its_reason
+    only_a_change_is_reported_and_not_an_address
 }
 
 fn temporary() -> Outcome {
@@ -72,12 +74,14 @@ async fn retried_dead_letters_keep_their_order_among_themselves<DB: SqlDatabase>
         "id={}&id={}&id=99&action=retry&reason=fixed&confirmed=true",
         ids[1], ids[0]
     );
-    let redirect = relay.site.submit("outbox", &form).await;
-    let page = relay
-        .site
-        .get(redirect.headers["location"].to_str().unwrap())
-        .await;
-    assert_shows(&page, 200, &["retry 2 events", "Skipped 1 event."]);
+    let page = relay.site.submit("outbox", &form).await;
+    let report = [
+        "retry 2 events",
+        "Skipped 1 event",
+        "Event 99",
+        "no longer in the outbox",
+    ];
+    assert_shows(&page, 200, &report);
     relay.answer("first", Ok(())).await;
     relay.answer("second", Ok(())).await;
 }
@@ -200,4 +204,56 @@ async fn a_dead_letter_that_inboxes_may_have_forgotten_is_not_retried<DB: SqlDat
     let strict = relay.outbox.clone().max_retry_age(Duration::ZERO);
     assert_eq!(strict.retry(&ids).await.unwrap(), []);
     assert_eq!(relay.outbox.retry(&ids).await.unwrap(), ids);
+}
+
+async fn a_skipped_event_is_named_with_its_reason<DB: SqlDatabase>(mut relay: ScriptedRelay<DB>) {
+    relay.enqueue(&["old", "leased", "healthy"]).await;
+    relay.answer("old", permanent()).await;
+    relay.answer("leased", temporary()).await;
+    let failed = relay.failed(2).await;
+    relay.outbox.retry(&failed[1..]).await.unwrap();
+    let _answer = relay.attempt("leased").await;
+    let strict = relay.outbox.clone().max_retry_age(Duration::ZERO);
+    relay.site.admin = relay.site.admin.outbox(strict);
+
+    let change = json!({ "action": "retry", "ids": [1, 2, 3, 4], "reason": "fixed" });
+    let report = json_of(&relay.site.post("api/outbox", change).await);
+    assert_eq!(report["skipped"], json!([1, 2, 3, 4]));
+    let reasons = [0, 1, 2, 3].map(|index| &report["skipped_events"][index]["reason"]);
+    assert_eq!(reasons, ["too_old", "publishing", "not_failed", "gone"]);
+
+    let form = "id=1&action=retry&reason=fixed&confirmed=true";
+    let page = relay.site.submit("outbox", form).await;
+    assert_shows(&page, 200, &["Event 1 (order.placed old)", "max_retry_age"]);
+    assert_omits(&page, &["no longer in the outbox", "will retry"]);
+
+    // The row is gone after the first click, so only the form still has the name of the event.
+    let name = r#"name="name.1" value="order.placed old""#;
+    assert_shows(&page, 200, &[name]);
+    let form = "id=1&name.1=order.placed+old&action=discard&reason=obsolete&confirmed=true";
+    assert_eq!(relay.site.submit("outbox", form).await.status, 303);
+    let again = relay.site.submit("outbox", form).await;
+    assert_shows(
+        &again,
+        200,
+        &["Event 1 (order.placed old)", "no longer in the outbox"],
+    );
+    assert_omits(&again, &["max_retry_age"]);
+    let script = form.replace("order.placed+old", SCRIPT);
+    assert_escaped(&relay.site.submit("outbox", &script).await);
+}
+
+async fn only_a_change_is_reported_and_not_an_address<DB: SqlDatabase>(
+    mut relay: ScriptedRelay<DB>,
+) {
+    relay.enqueue(&["first"]).await;
+    relay.answer("first", permanent()).await;
+    relay.failed(1).await;
+    let site = &relay.site;
+    for query in ["discarded=3", "retried=3", "skipped=3"] {
+        assert_omits(&site.get(&format!("outbox?{query}")).await, &["3 events"]);
+    }
+    let form = "id=1&action=discard&reason=obsolete&confirmed=true";
+    let page = site.follow(site.submit("outbox", form).await).await;
+    assert_shows(&page, 200, &["Discarded 1 event."]);
 }

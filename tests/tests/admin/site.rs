@@ -1,6 +1,6 @@
 //! A service with the admin router at `/admin`.
 
-use std::time::Duration;
+use std::{convert::identity, time::Duration};
 
 use axum::{
     Extension, Router,
@@ -10,8 +10,9 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, Subject,
+    Caller, IdempotencyRuntime, RuntimeBuilder, Subject,
     admin::{Admin, Operator},
+    idempotent,
     store::Store,
     testing::FaultyStore,
 };
@@ -37,6 +38,21 @@ async fn authorize(request: Parts) -> Result<Operator, StatusCode> {
         "reader" => Operator::reader("reader"),
         name => Operator::decider(name),
     })
+}
+
+#[idempotent]
+async fn order() -> StatusCode {
+    StatusCode::CREATED
+}
+
+#[idempotent(name = "create-order")]
+async fn named() -> StatusCode {
+    StatusCode::CREATED
+}
+
+#[idempotent(key = id)]
+async fn event(id: String) -> StatusCode {
+    StatusCode::CREATED
 }
 
 pub(crate) struct Site {
@@ -78,11 +94,8 @@ impl Stuck {
 
 /// A site without a worker, where only retries continue a payment.
 impl From<Service> for Site {
-    fn from(mut service: Service) -> Self {
-        service.settings = service
-            .settings
-            .workflows(|workflows| workflows.worker_concurrency(0));
-        Self::on(service)
+    fn from(service: Service) -> Self {
+        Self::with(service, identity)
     }
 }
 
@@ -96,19 +109,28 @@ impl Site {
         service.settings = service
             .settings
             .workflows(|workflows| workflows.worker_interval(moment).max_backoff(moment));
-        Self::on(service)
+        Self::on(service, identity)
     }
 
-    fn on(service: Service) -> Self {
+    /// A site without a worker, whose runtime has further options.
+    pub(crate) fn with(
+        mut service: Service,
+        configure: impl FnOnce(RuntimeBuilder) -> RuntimeBuilder,
+    ) -> Self {
+        service.settings = service
+            .settings
+            .workflows(|workflows| workflows.worker_concurrency(0));
+        Self::on(service, configure)
+    }
+
+    fn on(service: Service, configure: impl FnOnce(RuntimeBuilder) -> RuntimeBuilder) -> Self {
         let store = FaultyStore::from(service.next_store());
         let settings = service.settings.workflows(|workflows| {
             workflows
                 .call_timeout(Duration::from_secs(2))
                 .call_grace_period(Duration::from_millis(1))
         });
-        let runtime = service
-            .form
-            .builder(Caller::subject())
+        let runtime = configure(service.form.builder(Caller::subject()))
             .settings(settings)
             .store(store.clone())
             .workflow::<Payment>(())
@@ -122,11 +144,18 @@ impl Site {
     }
 
     pub(crate) async fn send(&self, request: Request) -> Reply {
-        let app = Router::new()
+        send(&self.app(), request).await
+    }
+
+    pub(crate) fn app(&self) -> Router {
+        Router::new()
             .route("/pay", post(pay))
+            .route("/orders", post(order))
+            .route("/shops/{shop}/orders", post(order))
+            .route("/named", post(named))
+            .route("/events", post(event))
             .nest_service("/admin", self.admin.clone().into_router())
-            .layer(Extension(self.runtime.clone()));
-        send(&app, request).await
+            .layer(Extension(self.runtime.clone()))
     }
 
     pub(crate) async fn pay(&self, customer: &str) -> Reply {
@@ -170,7 +199,11 @@ impl Site {
     /// The page that a browser shows after this redirect.
     pub(crate) async fn follow(&self, redirect: Reply) -> Reply {
         assert_eq!(redirect.status, 303, "{}", redirect.text());
-        self.get(redirect.headers["location"].to_str().unwrap())
+        let header = |name| Some(redirect.headers.get(name)?.to_str().unwrap());
+        let cookie = header("set-cookie").unwrap_or_default();
+        let cookie = format!("session=1; {}", cookie.split(';').next().unwrap());
+        let headers = [("operator", "olga"), ("cookie", &cookie)];
+        self.request("GET", header("location").unwrap(), &headers, "")
             .await
     }
 
@@ -237,6 +270,14 @@ pub(crate) fn assert_shows(reply: &Reply, status: u16, parts: &[&str]) {
     assert_eq!(reply.status, status, "{text}");
     for part in parts {
         assert!(text.contains(part), "no {part:?} in {text}");
+    }
+}
+
+#[track_caller]
+pub(crate) fn assert_omits(reply: &Reply, parts: &[&str]) {
+    let text = reply.text();
+    for part in parts {
+        assert!(!text.contains(part), "{part:?} in {text}");
     }
 }
 

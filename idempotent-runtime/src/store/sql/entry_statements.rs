@@ -181,6 +181,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
     }
 
+    /// True if an open transaction has written this key. Only for PostgreSQL.
+    #[cfg(all(feature = "operator", feature = "postgres"))]
+    pub(in crate::store) async fn is_locked(&self, key: &StorageKey) -> Result<bool, StoreError> {
+        let statement = SqlStr::from_static(include_str!("postgres/is_locked.sql"));
+        let namespace = Value::Text(self.namespace.as_str());
+        let values = [namespace, Value::Number(advisory_lock(key))];
+        let mut connection = self.reader().await?;
+        let holders = DB::number(&mut connection, &statement, &values);
+        let holders = super::within(super::TIMEOUT, holders).await;
+        Ok(connection.finish(holders)? > 0)
+    }
+
     /// Returns `Put::Rejected` if `entry` may not replace the stored entry. Writes nothing.
     pub(in crate::store) async fn find_rejection(
         &self,
