@@ -275,10 +275,6 @@ impl From<ClosedJournal> for ClosedJournalView {
 }
 
 impl ClosedJournalView {
-    pub(super) fn has_skipped_step(&self) -> bool {
-        self.steps.iter().any(|step| step.skipped)
-    }
-
     /// A cancel can end a workflow this way without skipping a step.
     pub(super) fn has_closed_payment(&self) -> bool {
         let waits = self.steps.iter().filter(|step| step.kind == StepKind::Wait);

@@ -120,6 +120,11 @@ impl RequestPage<'_> {
         open.or_else(|| Some(&self.closed_journal()?.steps))
     }
 
+    fn has_skipped_step(&self) -> bool {
+        let steps = self.steps().unwrap_or_default();
+        steps.iter().any(|step| step.skipped)
+    }
+
     fn is_read_only(&self) -> bool {
         self.journal().is_some_and(|journal| journal.is_read_only)
     }

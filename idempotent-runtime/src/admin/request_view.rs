@@ -84,7 +84,8 @@ impl RequestView {
                 RequestState::Finished
             }
             (None, Some(KeyState::Running)) => {
-                if let Some((_, Entry::Claim(claim))) = first_entry
+                if let Some((store, Entry::Claim(claim))) = first_entry
+                    && !store.is_in_process()
                     && claim.lease > runtime.inner.settings.lease
                 {
                     view.long_claim = Some(claim.lease.into());

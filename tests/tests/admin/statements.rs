@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use idempotent_tests::{
-    http::Reply,
+    http::{Reply, until},
     service::{Run, Service},
 };
 use serde_json::json;
-use tokio::time::{advance, sleep};
+use tokio::time::advance;
 
 use crate::{
     payment::{KEYLESS, REFUSED, UNAPPROVED},
@@ -64,6 +64,11 @@ pub(crate) async fn a_cancel_that_skipped_nothing_says_so(site: Site) {
         let path = format!("workflow?id={}", site.id(customer).await);
         let form = "action=cancel&reason=fraud&confirmed=true";
         let redirect = site.submit(&path, form).await;
+        assert_shows(
+            &site.get(&path).await,
+            200,
+            &["So far, no step was skipped"],
+        );
         assert_eq!(site.pay(customer).await.text(), response);
         for page in [site.follow(redirect).await, site.get(&path).await] {
             let text = page.text();
@@ -85,7 +90,11 @@ pub(crate) async fn only_a_success_is_green_and_no_record_is_kept_forever(site: 
             .await;
         let page = site.get(&stuck.page()).await;
         assert_eq!(page.text().contains("badge good"), status == 201);
-        assert_shows(&page, 200, &["After that, a retry runs it again"]);
+        assert_shows(
+            &page,
+            200,
+            &["Once the record has expired, a retry runs it again"],
+        );
     }
 }
 
@@ -159,7 +168,7 @@ pub(crate) async fn a_closed_wait_is_not_pending(site: Site) {
 pub(crate) async fn a_running_request_is_not_explained_with_another_store(service: Service) {
     let replica = service.replica().next_run(Run::new().waits_at_gate());
     let _request = replica.spawn("/", "");
-    sleep(Duration::from_millis(100)).await;
+    until(|| service.runs.count() == 1).await;
     let site = Site::from(service);
     let lookup = json!({ "route": "POST /", "key": "k" });
     let found = json_of(&site.post("api/lookup", lookup).await);
