@@ -33,6 +33,9 @@ struct StoreSummary {
     up: bool,
     in_flight: usize,
     pending_writes: usize,
+    /// False with a separate store for transactions, about which `up` says nothing.
+    #[serde(skip)]
+    is_only_store: bool,
 }
 
 #[derive(Serialize)]
@@ -90,6 +93,7 @@ async fn read(admin: &Admin) -> Overview {
             up: health.is_guarded(),
             in_flight: health.in_flight,
             pending_writes: health.pending_writes,
+            is_only_store: admin.runtime.inner.engine.stores.len() == 1,
         },
         journals: journals.map_err(&mut report).ok(),
         outbox: outbox.map_err(report).unwrap_or_default(),

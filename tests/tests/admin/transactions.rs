@@ -133,6 +133,8 @@ async fn while_one_store_is_down_a_hit_has_a_note_and_a_miss_is_an_error() {
         running.assert_running_until_its_commit(&site).await;
         assert!(json_of(&look_up(&site, "k").await)["note"].is_null());
 
+        assert_shows(&site.get("overview").await, 200, &["Main store <strong>"]);
+
         server.kill();
         let hit = json_of(&look_up(&site, "k").await);
         assert_eq!(hit["state"], "finished");
