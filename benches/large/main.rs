@@ -22,8 +22,10 @@ mod broker;
 mod event;
 mod clock;
 #[path = "../common/redis_server.rs"]
+#[expect(dead_code, reason = "this benchmark has no outage")]
 mod redis_server;
 #[path = "../common/postgres_server.rs"]
+#[expect(dead_code, reason = "this benchmark has its own settings")]
 mod postgres_server;
 #[path = "../common/stats.rs"]
 mod stats;

@@ -46,7 +46,7 @@ pub(crate) async fn report() {
     durable.await.expect("a durable consumer");
 
     let broker = Nats { url, jetstream };
-    compare(&broker).await;
+    Box::pin(compare(&broker)).await;
     for stream in [STREAM, "large_retry", "large_dead"] {
         let deleted = broker.jetstream.delete_stream(stream).await;
         deleted.expect("a stream");

@@ -33,8 +33,8 @@ enum Load {
 
 pub(crate) async fn report() {
     let databases = Databases::start().await;
-    compare(&databases.postgres).await;
-    compare(&databases.sqlite).await;
+    Box::pin(compare(&databases.postgres)).await;
+    Box::pin(compare(&databases.sqlite)).await;
 }
 
 async fn compare<DB: Backend>(pool: &Pool<DB>) {

@@ -1,4 +1,5 @@
-//! Tells the client that it is called by code that this library runs again after a failure.
+//! Tells the client and the outbox that they are called by code that this library runs again after a
+//! failure.
 
 tokio::task_local! {
     static CURRENT: TaskContext;

@@ -1,5 +1,7 @@
 //! One request, as its page and the API show it.
 
+use std::time::Duration;
+
 use serde::Serialize;
 
 use super::{
@@ -84,9 +86,10 @@ impl RequestView {
                 RequestState::Finished
             }
             (None, Some(KeyState::Running)) => {
-                if let Some((store, Entry::Claim(claim))) = first_entry
-                    && !store.is_in_process()
+                if let Some((_, Entry::Claim(claim))) = first_entry
                     && claim.lease > runtime.inner.settings.lease
+                    // A claim in memory never expires.
+                    && claim.lease != Duration::MAX
                 {
                     view.long_claim = Some(claim.lease.into());
                 }

@@ -283,7 +283,9 @@ fn reject_input(error: &OpenError, request: &Request, runtime: &Runtime) -> Resp
             );
             Problem::InputTooLarge.response(Some(runtime))
         }
-        OpenError::Invalid(_) => misconfigured(handler, Some(runtime), &error.to_string()),
+        OpenError::Invalid(_) | OpenError::Changed(_) => {
+            misconfigured(handler, Some(runtime), &error.to_string())
+        }
     }
 }
 

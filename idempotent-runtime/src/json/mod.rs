@@ -7,9 +7,11 @@ use std::io;
 
 use serde::Serialize;
 
+#[cfg(feature = "workflow")]
+pub(crate) use self::losses::Changed;
 pub(crate) use self::{
     canonical::{Comparison, canonical_body, canonical_input, is_json, json_digest},
-    losses::{Changed, check_unchanged, lost_nulls},
+    losses::{check_unchanged, lost_nulls},
 };
 
 /// The limit for the JSON of the input of an RPC or a step. As a `Vec<u8>`, the 4 MiB of the largest
@@ -17,6 +19,10 @@ pub(crate) use self::{
 pub(crate) const MAX_INPUT_BYTES: usize = 32 << 20;
 
 #[derive(Debug)]
+#[cfg_attr(
+    not(any(feature = "messages", feature = "workflow")),
+    expect(dead_code, reason = "an RPC never shows the error of serde")
+)]
 pub(crate) enum WriteError {
     TooLarge,
     Unserializable(serde_json::Error),
@@ -24,12 +30,16 @@ pub(crate) enum WriteError {
 
 /// Serializes `value`, and stops as soon as its JSON has more than `limit` bytes.
 pub(crate) fn write(value: &(impl Serialize + ?Sized), limit: usize) -> Result<String, WriteError> {
-    let bytes = Vec::with_capacity(128);
-    let mut buffer = LimitedBuffer { bytes, limit };
+    let mut buffer = LimitedBuffer {
+        bytes: Vec::with_capacity(128),
+        limit,
+        has_overflowed: false,
+    };
     match serde_json::to_writer(&mut buffer, value) {
+        // An implementation of `Serialize` may replace the error of the buffer with its own.
+        _ if buffer.has_overflowed => Err(WriteError::TooLarge),
         Ok(()) => String::from_utf8(buffer.bytes)
             .map_err(|error| WriteError::Unserializable(serde::ser::Error::custom(error))),
-        Err(error) if error.is_io() => Err(WriteError::TooLarge),
         Err(error) => Err(WriteError::Unserializable(error)),
     }
 }
@@ -37,6 +47,7 @@ pub(crate) fn write(value: &(impl Serialize + ?Sized), limit: usize) -> Result<S
 struct LimitedBuffer {
     bytes: Vec<u8>,
     limit: usize,
+    has_overflowed: bool,
 }
 
 impl io::Write for LimitedBuffer {
@@ -47,6 +58,7 @@ impl io::Write for LimitedBuffer {
     #[inline]
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.bytes.len() + bytes.len() > self.limit {
+            self.has_overflowed = true;
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         self.bytes.extend_from_slice(bytes);

@@ -27,6 +27,9 @@ pub(super) struct KeySearch {
     next_key: String,
     /// How long the leases of the current pass have taken.
     pass_time: Duration,
+    /// True if the current pass may have left due messages behind, so that the next one follows at
+    /// once.
+    has_left_messages: bool,
     paused_until: Instant,
     /// The keys whose messages have just ended, oldest first.
     active_keys: VecDeque<String>,
@@ -41,11 +44,21 @@ pub(super) struct Search {
     began: Instant,
 }
 
+/// Why a batch has no more messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchEnd {
+    NoMoreMessages,
+    CountLimit,
+    /// The lease has dropped some of the messages that it has found.
+    SizeLimit,
+}
+
 impl KeySearch {
     pub(super) fn new() -> Self {
         Self {
             next_key: String::new(),
             pass_time: Duration::ZERO,
+            has_left_messages: false,
             paused_until: clock::now(),
             active_keys: VecDeque::new(),
         }
@@ -72,27 +85,30 @@ impl KeySearch {
         }
     }
 
-    /// `keys` has the ordering key of each leased message, oldest first.
+    /// `keys` has the ordering key of each leased message, oldest first. A lease that has failed has
+    /// none.
     #[expect(single_use_lifetimes, reason = "`impl Trait` cannot elide it")]
     pub(super) fn end<'a>(
         &mut self,
         search: Search,
-        keys: impl DoubleEndedIterator<Item = Option<&'a str>> + ExactSizeIterator,
-        limit: u16,
+        keys: impl DoubleEndedIterator<Item = Option<&'a str>>,
+        end: BatchEnd,
     ) {
         let Some(first_key) = search.first_key else {
             return;
         };
         self.pass_time += search.began.elapsed();
-        let is_full = keys.len() >= limit.into();
+        self.has_left_messages |= end == BatchEnd::SizeLimit;
         // The search has added the newest messages of the batch.
         let last_key = keys.flatten().rfind(|key| **key >= *first_key);
-        if let Some(key) = last_key.filter(|_| is_full) {
+        if let Some(key) = last_key.filter(|_| end != BatchEnd::NoMoreMessages) {
             // The first string after `key` that PostgreSQL can store.
             self.next_key = format!("{key}\u{1}");
-        } else {
-            self.next_key.clear();
-            let pause = mem::take(&mut self.pass_time) * PAUSE_FACTOR;
+            return;
+        }
+        self.next_key.clear();
+        let pause = mem::take(&mut self.pass_time) * PAUSE_FACTOR;
+        if !mem::take(&mut self.has_left_messages) {
             self.paused_until = clock::after(pause.min(MAX_PAUSE));
         }
     }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     database::{Database, Statement, Value, statement},
-    key_search::KeySearch,
+    key_search::{BatchEnd, KeySearch},
     message::Message,
     outbox::{MAX_BODY_SIZE, Outbox, body_too_large},
     outcome::{Failure, Outcome},
@@ -151,13 +151,14 @@ impl<DB: SqlDatabase> Leases<DB> {
             Value::Number(MAX_BODY_SIZE.into()),
             Value::Text(&search.active_keys),
         ];
-        let mut rows = self
-            .database()
-            .write(LEASE, &values, DB::fetch::<OutboxRow>)
-            .await?;
+        let leased = self.database().write(LEASE, &values, DB::fetch);
+        let mut leased: Result<Vec<OutboxRow>, _> = leased.await;
+        // A search that has timed out pauses too, or it would make every lease fail.
+        let rows = leased.as_deref_mut().unwrap_or_default();
         rows.sort_unstable_by_key(|row| row.id);
         let keys = rows.iter().map(OutboxRow::ordering_key);
-        self.key_search.end(search, keys, limit);
+        self.key_search.end(search, keys, batch_end(rows, limit));
+        let mut rows = leased?;
         if rows.is_empty() {
             return Ok(None);
         }
@@ -355,6 +356,17 @@ pub(super) fn exceed(
     sizes.sum::<u64>() > u64::from(batches) * full
 }
 
+fn batch_end(rows: &[OutboxRow], limit: u16) -> BatchEnd {
+    let bodies = rows.iter().filter_map(OutboxRow::body);
+    if rows.len() >= limit.into() {
+        BatchEnd::CountLimit
+    } else if bodies.map(|body| body.len() as u64).sum::<u64>() >= MAX_BATCH_SIZE.into() {
+        BatchEnd::SizeLimit
+    } else {
+        BatchEnd::NoMoreMessages
+    }
+}
+
 /// A row of the table `outbox_messages`.
 struct OutboxRow {
     id: i64,
@@ -367,6 +379,10 @@ struct OutboxRow {
 impl OutboxRow {
     fn ordering_key(&self) -> Option<&str> {
         self.message.as_ref().ok()?.ordering_key.as_deref()
+    }
+
+    fn body(&self) -> Option<&[u8]> {
+        self.message.as_ref().ok()?.body.as_deref()
     }
 }
 

@@ -25,6 +25,7 @@ use crate::{
             migration_functions, reason,
         },
     },
+    task_context::TaskContext,
 };
 
 const TABLE: &str = "outbox_messages";
@@ -203,7 +204,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ///
     /// The same errors as [`publish`](Self::publish). Also an error if the message id, the event
     /// type or the name of a header is empty, longer than 255 bytes or has control characters, if
-    /// the headers have more than 1 MiB in total, or if the ordering key has more than 2 KiB.
+    /// the headers have more than 1 MiB in total, or if the ordering key has more than 2 KiB. These two
+    /// limits do not apply in a step of a workflow, so that the workflow can always finish.
     pub async fn publish_message(
         &self,
         transaction: &mut DB::Connection,
@@ -376,6 +378,10 @@ async fn has_transaction<DB: SqlDatabase>(connection: &mut DB::Connection) -> sq
 fn check(message: &Message) -> Outcome {
     if message.body.len() as u64 > MAX_BODY_SIZE.into() {
         return Err(body_too_large());
+    }
+    // A workflow may have had an effect already, and could never finish if this step failed.
+    if let Some(TaskContext::Step(_)) = TaskContext::current() {
+        return message.check();
     }
     let headers = message.headers.iter();
     if headers

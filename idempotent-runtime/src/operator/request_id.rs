@@ -67,8 +67,8 @@ impl OperatorHandle<'_> {
                 break;
             }
         }
-        corrected.check()?;
-        failure.map_or(Ok(None), Err)
+        failure.map_or(Ok(()), Err)?;
+        corrected.check().map(|()| None)
     }
 
     /// Returns the id of the work that [`once`](crate::IdempotencyRuntime::once) runs under

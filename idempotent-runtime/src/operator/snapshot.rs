@@ -115,7 +115,7 @@ impl Snapshot<'_> {
     pub(crate) fn state(&self) -> Result<Option<KeyState>, Error> {
         let mut states = self.entries.iter().map(|(_, entry)| state(entry));
         let stored = states.find_map(Result::transpose).transpose()?;
-        Ok(stored.or(self.is_uncommitted.then_some(KeyState::Running)))
+        Ok(stored.or_else(|| self.is_uncommitted.then_some(KeyState::Running)))
     }
 
     pub(crate) fn journal(&self) -> Result<Option<OpenJournal>, Error> {

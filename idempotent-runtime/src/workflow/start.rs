@@ -51,11 +51,17 @@ impl Registry {
         self.require::<W>()
             .map_err(|reason| not_started(ErrorKind::Configuration, reason))?;
         let key = id::key_of_started(id).map_err(invalid)?;
-        let mut journal = new_journal(id, &workflow, &engine.settings)
-            .map_err(|error| invalid(error.to_string()))?;
+        let journal = new_journal(id, &workflow, &engine.settings);
         drop(workflow);
 
-        match write_if_free(engine.store(), &key, &mut journal).await? {
+        let found = match journal {
+            Ok(mut journal) => write_if_free(engine.store(), &key, &mut journal).await?,
+            // The stored workflow may be this one with the changed input, so the caller must not
+            // conclude that nothing runs.
+            Err(OpenError::Changed(_)) if engine.has_entry(&key).await? => Found::OtherWorkflow,
+            Err(error) => return Err(invalid(error.to_string())),
+        };
+        match found {
             Found::Nothing => self.continue_started(W::NAME, key),
             Found::SameWorkflow => {}
             Found::OtherWorkflow => {

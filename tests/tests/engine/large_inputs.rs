@@ -16,7 +16,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::http::{InMemory, Runs, keyed, send};
 use parking_lot::Mutex;
-use serde::{Serialize, Serializer};
+use serde::{Serialize, Serializer, ser::Error as _};
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -50,12 +50,14 @@ async fn an_input_above_the_limit_runs_nothing_but_is_compared_with_an_earlier_o
     assert_eq!(too_large().await, Err(RpcError::KeyReused));
 }
 
-/// Is serialized as a text of this length, and notes each thread that gets to its end.
+/// Is serialized as a text of this length, and notes each thread that gets to its end. It replaces
+/// the errors of the serializer, as hand-written implementations often do.
 struct Traced(usize, Arc<Mutex<Vec<ThreadId>>>);
 
 impl Serialize for Traced {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let written = serializer.serialize_str(&"x".repeat(self.0))?;
+        let written = serializer.serialize_str(&"x".repeat(self.0));
+        let written = written.map_err(S::Error::custom)?;
         self.1.lock().push(thread::current().id());
         Ok(written)
     }

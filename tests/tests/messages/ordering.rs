@@ -28,6 +28,7 @@ on_both! {
     keys_behind_a_backlog_take_turns
     keys_behind_waiting_keys_are_published_in_order
     keys_behind_large_bodies_are_published
+    keys_with_large_bodies_do_not_wait_for_the_backlog_before_them
 }
 
 /// Three relays publish the messages, and the broker often fails.
@@ -235,7 +236,7 @@ async fn a_message_that_another_relay_has_locked_is_not_waited_for() {
 const WAITING_KEYS: &str =
     "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 10000)
     INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key)
-    SELECT 'tests', n, 'order.placed', 'blocked', '[]', 'customer ' || n % 5000 FROM numbers;
+    SELECT 'tests', n, 'order.placed', 'blocked', '[]', 'customer ' || (n % 5000) FROM numbers;
     UPDATE outbox_messages SET due_at = '2999-01-01' WHERE id <= 5000;
     ANALYZE outbox_messages";
 
@@ -282,6 +283,24 @@ async fn keys_behind_large_bodies_are_published<DB: TestDatabase>(service: Messa
     service.until_left(5).await;
     relay.stop().await;
     assert_eq!(broker.accepted(), ["tea"]);
+}
+
+/// These bodies fill three batches, and are neither among the oldest nor among the newest messages.
+async fn keys_with_large_bodies_do_not_wait_for_the_backlog_before_them<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let busy = |count| (0..count).map(|_| message("busy").ordered_by("busy"));
+    let large = (10..34).map(|key| message("x".repeat(1 << 20)).ordered_by(format!("key {key}")));
+    service
+        .enqueue(busy(250).chain(large).chain(busy(16)))
+        .await;
+    let broker = Broker::new().in_batches();
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(0).await;
+    relay.stop().await;
+    let messages = broker.messages();
+    let last_large = messages.iter().rposition(|message| message.body != "busy");
+    assert!(last_large.unwrap() < 24 + 10, "{last_large:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,12 +5,13 @@ use std::{collections::HashMap, thread, time::Duration};
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, PostgresStore, SqliteStore, Tx, idempotent,
+    BoxError, Caller, IdempotencyRuntime, PostgresStore, SqliteStore, Tx, idempotent,
     messages::{Event, FailedEventFilter, Inbox, Message, Outbox, Relay},
     store::SqlStore,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::http::{keyed, send};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use sqlx::{Connection as _, Postgres, Sqlite};
 use tokio::time::{sleep, timeout};
 
@@ -424,4 +425,39 @@ async fn large_headers_and_keys_are_rejected_unless_they_are_stored<DB: TestData
     service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.accepted(), ["tea"]);
+}
+
+#[derive(Serialize, Deserialize)]
+struct Announce;
+
+impl Workflow for Announce {
+    const NAME: &str = "announce";
+    type State = Outbox<Sqlite>;
+    type Response = ();
+
+    async fn run(self, outbox: &Outbox<Sqlite>, steps: &mut Steps) -> Result<(), BoxError> {
+        let message = message("tea").ordered_by("x".repeat(2049));
+        let publish = async |tx: &mut Tx<Sqlite>| outbox.publish_message(tx, &message).await;
+        Ok(steps.transaction("publish", &(), publish).await?)
+    }
+}
+
+#[tokio::test]
+async fn the_limit_of_ordering_keys_does_not_strand_a_workflow() {
+    #[idempotent(workflow)]
+    async fn announce() -> Announce {
+        Announce
+    }
+
+    let service = MessageService::sqlite().await;
+    SqliteStore::migrate(&service.pool).await.unwrap();
+    let store = SqliteStore::new(service.pool.clone(), "tests").await;
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(store.unwrap())
+        .workflow::<Announce>(service.outbox.clone());
+    let app = Router::new()
+        .route("/", post(announce))
+        .layer(Extension(runtime.build().unwrap()));
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+    service.until_left(1).await;
 }

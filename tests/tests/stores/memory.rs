@@ -108,6 +108,19 @@ async fn by_default_a_flood_blocks_new_keys_for_an_hour_and_evicts_no_recent_rec
 }
 
 #[tokio::test(start_paused = true)]
+async fn by_default_old_records_give_way_to_a_large_response() {
+    let store = store_of_one_mib(WhenFull::default());
+    for n in 0..400 {
+        put_record(&store, n, 2000, 2 * HOUR).await;
+    }
+    put_record(&store, 400, 400_000, HOUR).await;
+    assert!(!has_body(&store, 400).await);
+    advance(HOUR).await;
+    put_record(&store, 401, 400_000, HOUR).await;
+    assert!(has_body(&store, 401).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn by_default_large_responses_give_way_before_a_key_is_rejected() {
     let store = store_of_one_mib(WhenFull::default());
     for n in 0..100 {

@@ -250,9 +250,9 @@ async fn check_keeps_messages(
     }
     Err(Failure::permanent(format!(
         "{difference}: the queue `{queue}` was not created by this library, and may drop messages \
-         without a dead letter, for example at its delivery limit. Stop the relays, empty the \
-         queue and delete it, and the consumer creates it again. Or check its arguments yourself, \
-         and call `externally_managed`"
+         without a dead letter, for example at its delivery limit. Stop the relays, move the \
+         queue's messages to another queue, and delete it. Move them back when the consumer has \
+         created it again. Or check its arguments yourself, and call `externally_managed`"
     )))
 }
 

@@ -334,7 +334,7 @@ impl Store for MemoryStore {
         lifetime: Duration,
     ) -> store::Result<Put> {
         let now = clock::now();
-        let has_room = self.make_room(now);
+        let has_room = self.make_room_for(&entry, now);
         let mut shard = self.shard(key);
         let stored = match self.read(&shard, key, now) {
             Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Rejected { stored }),

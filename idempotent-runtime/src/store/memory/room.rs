@@ -58,10 +58,6 @@ pub enum WhenFull {
 }
 
 impl MemoryStore {
-    fn is_full(&self) -> bool {
-        self.stored_bytes() > self.max_bytes
-    }
-
     /// If there is no room for the response, returns a record without it. Then a retry gets a 409,
     /// and the handler does not run.
     pub(super) fn fit(&self, record: Arc<Record>) -> Arc<Record> {
@@ -110,7 +106,25 @@ impl MemoryStore {
     /// Removes what the policy allows, oldest first, while the store is full. Returns false if new
     /// keys must be rejected.
     pub(super) fn make_room(&self, now: Instant) -> bool {
-        while self.is_full() {
+        self.shrink_to(self.max_bytes, now)
+    }
+
+    /// Like `make_room`, but also frees the room that `new` needs to [keep its response](Self::fit).
+    pub(super) fn make_room_for(&self, new: &Entry, now: Instant) -> bool {
+        let missing_bytes = match new {
+            Entry::Record { record, .. }
+                if self.when_full == WhenFull::EvictOld
+                    && size(record) <= self.room_for_large_records() =>
+            {
+                size(record).saturating_sub(self.max_bytes / 8)
+            }
+            _ => 0,
+        };
+        self.shrink_to(self.max_bytes - missing_bytes, now)
+    }
+
+    fn shrink_to(&self, max_bytes: usize, now: Instant) -> bool {
+        while self.stored_bytes() > max_bytes {
             if self.when_full != WhenFull::Reject && self.drop_large_response() {
                 self.log_full(now);
                 continue;

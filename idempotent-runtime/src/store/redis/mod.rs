@@ -256,10 +256,10 @@ impl RedisStore {
     /// library name, so call `RedisConnectionInfo::set_skip_set_lib_name`.
     ///
     /// The store cannot open a second connection to find out why your connection does not answer,
-    /// so requests get a 503 while the connection hangs or reconnects. They fail open only after it
-    /// has reported a refused connection, a missing route or an unknown host. With its default
-    /// retries, a `ConnectionManager` takes about ten seconds to report such an error. A host that
-    /// drops all packets never counts as down.
+    /// so requests get a 503 while the connection hangs or reconnects. A handler that may fail open
+    /// does so only after the connection has reported a refused connection, a missing route or an
+    /// unknown host. With its default retries, a `ConnectionManager` takes about ten seconds to
+    /// report such an error. A host that drops all packets never counts as down.
     ///
     /// # Errors
     ///

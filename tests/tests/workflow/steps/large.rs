@@ -47,7 +47,10 @@ fn tokio() -> Runtime {
 /// A shop whose workflow has this many steps after its charge, and counts them in `done`.
 fn shop_with_steps(steps: usize, done: &Arc<AtomicUsize>) -> Shop {
     let done = Arc::clone(done);
-    Shop::on(MemoryStore::new()).with_script(async move |mut attempt| {
+    let shop = Shop::on(MemoryStore::new()).with_settings(|settings| {
+        settings.workflows(|workflows| workflows.max_journal_steps(1000))
+    });
+    shop.with_script(async move |mut attempt| {
         attempt.call("charge").await?;
         for number in 0..steps {
             let read = async || Ok::<_, Infallible>(number);

@@ -180,13 +180,15 @@ pub(crate) async fn huge_subjects_references_and_errors_do_not_break_the_list(sh
         attempt.call("charge").await?;
         Err(huge().into())
     });
-    assert_eq!(replica.pay_as(&huge(), "a").await, "502 workflow-failed");
+    // Just below the limit for a subject.
+    let subject: String = huge().chars().take(30_000).collect();
+    assert_eq!(replica.pay_as(&subject, "a").await, "502 workflow-failed");
     let journal = replica.only_journal().await;
     let cut: String = huge().chars().take(255).chain(['…']).collect();
     assert_eq!(journal.label.subject.unwrap(), cut);
     assert_eq!(journal.label.reference.unwrap(), cut);
     assert!(journal.workflow.unwrap().last_error.unwrap().len() < 10_000);
-    assert_eq!(shop.replica().pay_as(&huge(), "a").await, "201");
+    assert_eq!(shop.replica().pay_as(&subject, "a").await, "201");
 }
 
 #[tokio::test(start_paused = true)]

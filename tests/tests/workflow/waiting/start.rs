@@ -382,3 +382,27 @@ async fn steps_have_the_same_id_in_each_attempt() {
         assert_eq!(shop.provider.calls(&id), 2, "{id}");
     }
 }
+
+#[derive(Serialize, Deserialize)]
+struct Flag(Option<()>);
+
+impl Workflow for Flag {
+    const NAME: &str = "flag";
+    type State = ();
+    type Response = ();
+
+    async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn an_input_that_json_changes_is_not_called_invalid_if_its_id_has_a_workflow() {
+    let builder = IdempotencyRuntime::builder(Caller::shared()).store(MemoryStore::new());
+    let runtime = builder.workflow::<Flag>(()).build().unwrap();
+    let error = async || runtime.start("a", Flag(Some(()))).await.unwrap_err().kind();
+    assert_eq!(error().await, ErrorKind::InvalidArgument);
+    // An earlier version has stored the input with its loss.
+    runtime.start("a", Flag(None)).await.unwrap();
+    assert_eq!(error().await, ErrorKind::WorkflowIdTaken);
+}
