@@ -292,10 +292,16 @@ impl<'a> Rewriter<'a> {
     /// Writes a number, `true`, `false` or `null`.
     fn write_word(&mut self) -> Option<()> {
         let is_end = |byte: &u8| matches!(byte, b',' | b']' | b'}' | ..=b' ');
-        let length = self.input.iter().position(is_end);
-        let text = self.input.split_off(..length.unwrap_or(self.input.len()))?;
-        if self.comparison == Comparison::Literal || write_number(&mut self.output, text).is_none()
-        {
+        let (digits, rest) = split_digits(self.input);
+        let other_bytes = rest.iter().position(is_end).unwrap_or(rest.len());
+        let text = self.input.split_off(..digits.len() + other_bytes)?;
+        if self.comparison == Comparison::Literal {
+            self.output.extend_from_slice(text);
+        } else if other_bytes == 0 && !text.ends_with(b"0") {
+            // Most numbers are such integers, and `write_number` would read them a second time.
+            self.output.extend_from_slice(text);
+            self.output.extend_from_slice(b"e0");
+        } else if write_number(&mut self.output, text).is_none() {
             self.output.extend_from_slice(text);
         }
         (!text.is_empty()).then_some(())

@@ -24,9 +24,7 @@ impl MemoryStore {
         let pinned = self.purge_map(shard, |it| &mut it.pinned, PinnedEntry::is_expired);
         let pinned = pinned.await;
         let mut shard = shard.lock();
-        shard.pinned.shrink_to_fit();
         shard.claims.shrink_to_fit();
-        shard.records.shrink_to_fit();
         shard.large.shrink_to_fit();
         records + pinned
     }
@@ -50,6 +48,8 @@ impl MemoryStore {
                     self.delete(&mut shard, key);
                     purged += 1;
                 }
+                // The map keeps its removed nodes, and freeing all of them at once would block.
+                map_of(&mut shard).shrink_to_fit();
             }
             yield_now().await;
         }
