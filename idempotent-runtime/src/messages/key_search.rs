@@ -20,6 +20,9 @@ const PAUSE_FACTOR: u32 = 50;
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// Further keys are left to the next pass.
 const MAX_ACTIVE_KEYS: usize = 1000;
+/// During a pause, a lease looks only at this many of the oldest messages if the lease before it has
+/// found no key, because they are probably still blocked.
+const IDLE_OLDEST_MESSAGES: u16 = 16;
 
 pub(super) struct KeySearch {
     /// Where the current pass continues. This moves after each full batch, so that every key gets
@@ -33,6 +36,8 @@ pub(super) struct KeySearch {
     paused_until: Instant,
     /// The keys whose messages have just ended, oldest first.
     active_keys: VecDeque<String>,
+    /// True if the last lease has returned a message with an ordering key.
+    has_found_key: bool,
 }
 
 /// Where one lease looks.
@@ -41,6 +46,8 @@ pub(super) struct Search {
     pub(super) first_key: Option<String>,
     /// The JSON list of the keys to look at during a pause.
     pub(super) active_keys: String,
+    /// The lease looks at the keys of this many of the oldest due messages.
+    pub(super) oldest_messages: u16,
     began: Instant,
 }
 
@@ -61,6 +68,7 @@ impl KeySearch {
             has_left_messages: false,
             paused_until: clock::now(),
             active_keys: VecDeque::new(),
+            has_found_key: false,
         }
     }
 
@@ -81,6 +89,11 @@ impl KeySearch {
         Search {
             first_key: (!is_paused).then(|| self.next_key.clone()),
             active_keys: json!(active_keys.collect::<Vec<_>>()).to_string(),
+            oldest_messages: if is_paused && !self.has_found_key {
+                limit.min(IDLE_OLDEST_MESSAGES)
+            } else {
+                limit
+            },
             began,
         }
     }
@@ -94,13 +107,15 @@ impl KeySearch {
         keys: impl DoubleEndedIterator<Item = Option<&'a str>>,
         end: BatchEnd,
     ) {
+        let mut keys = keys.flatten().peekable();
+        self.has_found_key = keys.peek().is_some();
         let Some(first_key) = search.first_key else {
             return;
         };
         self.pass_time += search.began.elapsed();
         self.has_left_messages |= end == BatchEnd::SizeLimit;
         // The search has added the newest messages of the batch.
-        let last_key = keys.flatten().rfind(|key| **key >= *first_key);
+        let last_key = keys.rfind(|key| **key >= *first_key);
         if let Some(key) = last_key.filter(|_| end != BatchEnd::NoMoreMessages) {
             // The first string after `key` that PostgreSQL can store.
             self.next_key = format!("{key}\u{1}");

@@ -29,7 +29,7 @@ use crate::{
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the relay, `$4` the
 /// length of the lease, `$5` the maximum size of all bodies, `$6` the `Search::first_key`, `$7`
 /// [`SUSPECT_CRASHES`], `$8` the reason for a takeover, `$9` the maximum size of one body, `$10` the
-/// `Search::active_keys`.
+/// `Search::active_keys`, `$11` the `Search::oldest_messages`.
 const LEASE: Statement = statement!("lease.sql" in "sql");
 const RENEW: Statement = statement!("renew.sql" in "sql");
 const WRITE_CRASHES: Statement = Statement::common(include_str!("sql/write_crashes.sql"));
@@ -150,6 +150,7 @@ impl<DB: SqlDatabase> Leases<DB> {
             Value::Text(TAKEOVER),
             Value::Number(MAX_BODY_SIZE.into()),
             Value::Text(&search.active_keys),
+            Value::Number(search.oldest_messages.into()),
         ];
         let leased = self.database().write(LEASE, &values, DB::fetch);
         let mut leased: Result<Vec<OutboxRow>, _> = leased.await;

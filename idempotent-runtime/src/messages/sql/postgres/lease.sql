@@ -8,7 +8,7 @@ oldest AS MATERIALIZED (
     SELECT unnest(ARRAY (
         SELECT ordering_key FROM outbox_messages
         WHERE namespace = $1 AND num_nulls(ordering_key) = 0 AND dead_at IS NULL AND due_at <= statement_timestamp()
-        ORDER BY due_at, id LIMIT (SELECT $2))) AS ordering_key),
+        ORDER BY due_at, id LIMIT (SELECT $11))) AS ordering_key),
 -- Messages with the same ordering key are published one after another, so only the first of them is
 -- leased. With `=` instead of `BETWEEN`, the planner could search for it along the primary key.
 first_of_key AS MATERIALIZED (
@@ -31,7 +31,7 @@ heads AS (
         ORDER BY ordering_key, id LIMIT 1) AS head),
 -- If the oldest messages share their keys or must wait, other keys fill the batch.
 room AS MATERIALIZED (
-    SELECT CASE WHEN (SELECT count(*) FROM oldest) = $2 THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END AS messages),
+    SELECT CASE WHEN (SELECT count(*) FROM oldest) = $11 THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END AS messages),
 others AS MATERIALIZED (
     SELECT id FROM heads
     WHERE due_at <= statement_timestamp() AND id NOT IN (SELECT id FROM first_of_key)

@@ -7,7 +7,7 @@ WITH RECURSIVE without_key AS MATERIALIZED (
 -- To read a column that follows the body, SQLite walks through the whole body. So if the oldest body
 -- is large, only about 1 MiB of messages are read for their keys.
 sample AS MATERIALIZED (
-    SELECT min($2, 1 + 1048576 / (1 + coalesce((
+    SELECT min($11, 1 + 1048576 / (1 + coalesce((
         SELECT length(body) FROM outbox_messages
         WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
         ORDER BY due_at, id LIMIT 1), 0))) AS messages),
