@@ -101,8 +101,8 @@ fn replay<T: DeserializeOwned, E>(request: &Request, record: &Record) -> Outcome
         tracing::error!(
             key = %request.key,
             handler = request.policy.handler,
-            "a retry gets no result, because the result of the first call was not stored: look for \
-             the log line of that call with the same key"
+            "a retry gets no result, because the result of the first call was not stored, for \
+             example because the store was full: look for the log line of that call with the same key"
         );
     }
     let Some(value) = record.body().and_then(|json| read(request, json)) else {

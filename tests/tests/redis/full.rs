@@ -126,6 +126,6 @@ async fn once_names_a_full_store_as_a_cause_of_its_missing_result() {
     report().await.unwrap();
     runtime.drain(HOUR).await.unwrap();
     assert!(matches!(report().await, Err(OnceError::ResultUnavailable)));
-    assert!(log.with("the result of `once`")[0].contains("the store was full"));
+    assert!(log.with("a retry gets no result")[0].contains("the store was full"));
     assert!(log.with("the idempotency store is full")[0].contains("maxmemory"));
 }
