@@ -32,6 +32,7 @@ on_both! {
     one_id_on_two_types_of_event_is_a_dead_letter
     only_the_consumer_that_failed_handles_the_event_again
     after_the_last_retry_an_event_is_a_dead_letter
+    #[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
     an_event_waits_for_a_replica_with_a_handler
     an_event_that_no_replica_handles_is_a_dead_letter
     a_consumer_whose_database_is_down_delays_only_its_events
