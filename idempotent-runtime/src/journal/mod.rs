@@ -416,11 +416,6 @@ impl Journal {
         }
     }
 
-    pub(crate) fn to_json(&self) -> Vec<u8> {
-        // Serializing strings and integers cannot fail.
-        serde_json::to_vec(&self.content).unwrap_or_default()
-    }
-
     /// Returns the JSON of [`ClosedContent`].
     pub(crate) fn to_closed(&self) -> String {
         let workflow = self.content.workflow.as_ref();
@@ -527,6 +522,11 @@ impl Journal {
         let lease_ms = self.content.owner.map_or(0, |owner| owner.lease_ms);
         let millis = lease_ms.saturating_add(workflow.backoff_ms);
         (!workflow.waits_for_operator()).then(|| clock::from_millis(millis))
+    }
+
+    /// Before its first write, the workflow cannot have had an effect.
+    pub(crate) fn is_stored(&self) -> bool {
+        self.opened_at.is_some()
     }
 
     pub(crate) fn is_open(&self) -> bool {

@@ -1,5 +1,7 @@
 //! Writes the values of the application as JSON, and compares JSON.
 
+#[cfg(feature = "workflow")]
+mod length;
 mod losses;
 mod canonical;
 
@@ -7,12 +9,12 @@ use std::io;
 
 use serde::Serialize;
 
-#[cfg(feature = "workflow")]
-pub(crate) use self::losses::Changed;
 pub(crate) use self::{
     canonical::{Comparison, canonical_body, canonical_input, is_json, json_digest},
     losses::{check_unchanged, lost_nulls},
 };
+#[cfg(feature = "workflow")]
+pub(crate) use self::{length::length, losses::Changed};
 
 /// The limit for the JSON of the input of an RPC or a step. As a `Vec<u8>`, the 4 MiB of the largest
 /// default message of gRPC need up to 16 MiB.

@@ -121,7 +121,7 @@ proptest! {
 
     #[test]
     fn damaged_content_causes_no_panic(
-        content in damaged(journal(&valid()).prop_map(|journal| journal.to_json())),
+        content in damaged(journal(&valid()).prop_map(|it| serde_json::to_vec(&it.content).unwrap())),
         fingerprint in fingerprint(),
     ) {
         drop(ClosedContent::read(&String::from_utf8_lossy(&content)));

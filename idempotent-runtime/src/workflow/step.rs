@@ -42,8 +42,15 @@ impl RequestedStep {
     ) -> Self {
         let mut step = Step::new(kind, name);
         // Once its journal is stored, a workflow may have had an effect, and must be able to end.
-        let is_open = steps.journal.opened_at.is_some();
-        let json = json::write(input, if is_open { usize::MAX } else { MAX_INPUT_BYTES });
+        let is_stored = steps.journal.is_stored();
+        let json = json::write(
+            input,
+            if is_stored {
+                usize::MAX
+            } else {
+                MAX_INPUT_BYTES
+            },
+        );
         if let Ok(json) = &json {
             step.input_digest = const_hex::encode(json_digest(json.as_bytes()));
         }
@@ -171,7 +178,7 @@ impl<'a> CurrentStep<'a> {
         let settings = &request.engine.settings;
         let limit = if journal.content.steps.len() >= settings.workflows.max_journal_steps {
             "max_journal_steps"
-        } else if journal.to_json().len() >= settings.workflows.max_journal_bytes {
+        } else if json::length(&journal.content) >= settings.workflows.max_journal_bytes {
             "max_journal_bytes"
         } else {
             return Ok(());
@@ -195,7 +202,7 @@ impl<'a> CurrentStep<'a> {
     }
 
     pub(super) fn is_journal_stored(&self) -> bool {
-        self.steps.journal.opened_at.is_some()
+        self.steps.journal.is_stored()
     }
 
     pub(super) fn set_result<T: Serialize + DeserializeOwned>(
