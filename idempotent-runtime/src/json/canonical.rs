@@ -103,6 +103,10 @@ enum Child {
     Ignored,
 }
 
+#[expect(
+    clippy::inline_always,
+    reason = "the calls for each element would slow down a list of numbers by a fifth"
+)]
 impl<'a> Rewriter<'a> {
     fn new(input: &'a [u8]) -> Self {
         Self {
@@ -127,6 +131,7 @@ impl<'a> Rewriter<'a> {
     }
 
     /// `may_ignore` is true if this value can contain an ignored field.
+    #[inline(always)]
     fn write_value(&mut self, may_ignore: bool) -> Option<()> {
         if self.depth > MAX_DEPTH {
             return None;
@@ -206,7 +211,7 @@ impl<'a> Rewriter<'a> {
 
     /// Writes the value of a field or an array element, and a comma. `name` is `None` if the parent
     /// contains no ignored field.
-    #[inline]
+    #[inline(always)]
     fn write_child(&mut self, name: Option<&[u8]>) -> Option<Child> {
         let child = match name {
             Some(name) => self.write_unless_ignored(name)?,
@@ -290,19 +295,29 @@ impl<'a> Rewriter<'a> {
     }
 
     /// Writes a number, `true`, `false` or `null`.
+    #[inline(always)]
     fn write_word(&mut self) -> Option<()> {
-        let is_end = |byte: &u8| matches!(byte, b',' | b']' | b'}' | ..=b' ');
-        let (digits, rest) = split_digits(self.input);
-        let other_bytes = rest.iter().position(is_end).unwrap_or(rest.len());
-        let text = self.input.split_off(..digits.len() + other_bytes)?;
-        if self.comparison == Comparison::Literal {
-            self.output.extend_from_slice(text);
-        } else if other_bytes == 0 && !text.ends_with(b"0") {
-            // Most numbers are such integers, and `write_number` would read them a second time.
-            self.output.extend_from_slice(text);
-            self.output.extend_from_slice(b"e0");
-        } else if write_number(&mut self.output, text).is_none() {
-            self.output.extend_from_slice(text);
+        let (start, mut has_only_digits) = (self.output.len(), true);
+        // Words are short, so this is faster than finding the end first.
+        for &byte in self.input {
+            match byte {
+                b'0'..=b'9' => {}
+                b',' | b']' | b'}' | ..=b' ' => break,
+                _ => has_only_digits = false,
+            }
+            self.output.push(byte);
+        }
+        let text = self.input.split_off(..self.output.len() - start)?;
+        if self.comparison == Comparison::JsonValues {
+            if has_only_digits && !text.ends_with(b"0") {
+                // Most numbers are such integers, and `write_number` would read them a second time.
+                self.output.extend_from_slice(b"e0");
+            } else {
+                self.output.truncate(start);
+                if write_number(&mut self.output, text).is_none() {
+                    self.output.extend_from_slice(text);
+                }
+            }
         }
         (!text.is_empty()).then_some(())
     }
