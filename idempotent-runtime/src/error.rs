@@ -71,8 +71,8 @@ pub enum ErrorKind {
     /// changed: read the entry again.
     Conflict,
     /// [`start`](crate::IdempotencyRuntime::start) was called with an id that already belongs to a
-    /// workflow with a different name or input. Nothing was changed, and repeating the call does
-    /// not help.
+    /// workflow with a different name or input, or with an input that cannot be compared. Nothing
+    /// was changed, and repeating the call does not help.
     WorkflowIdTaken,
 }
 

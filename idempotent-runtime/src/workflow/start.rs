@@ -54,14 +54,20 @@ impl Registry {
         let journal = new_journal(id, &workflow, &engine.settings);
         drop(workflow);
 
-        let found = match journal {
-            Ok(mut journal) => write_if_free(engine.store(), &key, &mut journal).await?,
+        let mut journal = match journal {
+            Ok(journal) => journal,
             // The stored workflow may be this one with the changed input, so the caller must not
             // conclude that nothing runs.
-            Err(OpenError::Changed(_)) if engine.has_entry(&key).await? => Found::OtherWorkflow,
+            Err(error @ OpenError::Changed(_)) if engine.has_entry(&key).await? => {
+                let reason = format!(
+                    "{error}. The id {id:?} already has a workflow, which may be this one: do not \
+                     start it under another id before you have checked that"
+                );
+                return Err(not_started(ErrorKind::WorkflowIdTaken, reason));
+            }
             Err(error) => return Err(invalid(error.to_string())),
         };
-        match found {
+        match write_if_free(engine.store(), &key, &mut journal).await? {
             Found::Nothing => self.continue_started(W::NAME, key),
             Found::SameWorkflow => {}
             Found::OtherWorkflow => {

@@ -400,9 +400,13 @@ impl Workflow for Flag {
 async fn an_input_that_json_changes_is_not_called_invalid_if_its_id_has_a_workflow() {
     let builder = IdempotencyRuntime::builder(Caller::shared()).store(MemoryStore::new());
     let runtime = builder.workflow::<Flag>(()).build().unwrap();
-    let error = async || runtime.start("a", Flag(Some(()))).await.unwrap_err().kind();
-    assert_eq!(error().await, ErrorKind::InvalidArgument);
+    let start = async || runtime.start("a", Flag(Some(()))).await.unwrap_err();
+    assert_eq!(start().await.kind(), ErrorKind::InvalidArgument);
     // An earlier version has stored the input with its loss.
     runtime.start("a", Flag(None)).await.unwrap();
-    assert_eq!(error().await, ErrorKind::WorkflowIdTaken);
+    let error = start().await;
+    assert_eq!(error.kind(), ErrorKind::WorkflowIdTaken);
+    for text in ["JSON would change it", "do not start it under another id"] {
+        assert!(error.to_string().contains(text), "{error}");
+    }
 }
