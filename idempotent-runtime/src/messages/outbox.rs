@@ -204,8 +204,11 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ///
     /// The same errors as [`publish`](Self::publish). Also an error if the message id, the event
     /// type or the name of a header is empty, longer than 255 bytes or has control characters, if
-    /// the headers have more than 1 MiB in total, or if the ordering key has more than 2 KiB. These two
-    /// limits do not apply in a step of a workflow, so that the workflow can always finish.
+    /// the headers have more than 1 MiB in total, or if the ordering key has more than 2 KiB.
+    ///
+    /// The limits of 1 MiB and 2 KiB do not apply in a step of a workflow, which may already have had
+    /// an effect. PostgreSQL can still reject an ordering key of more than about 2.6 kB there, because
+    /// it cannot index it. So use an id or a digest as the key.
     pub async fn publish_message(
         &self,
         transaction: &mut DB::Connection,
