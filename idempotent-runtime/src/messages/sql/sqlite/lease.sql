@@ -1,19 +1,22 @@
 -- No step may read the backlog of a key.
+--
+-- A `+` hides the value of a parameter from the planner. If the plan depends on such a value, SQLite
+-- compiles the statement again for each lease, which takes longer than executing it.
 WITH RECURSIVE without_key AS MATERIALIZED (
     SELECT id, due_at FROM outbox_messages
-    WHERE namespace = $1 AND (ordering_key IS NULL) = 1 AND dead_at IS NULL
+    WHERE namespace = +$1 AND (ordering_key IS NULL) = 1 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    ORDER BY due_at, id LIMIT $2),
+    ORDER BY due_at, id LIMIT +$2),
 -- To read a column that follows the body, SQLite walks through the whole body. So if the oldest body
 -- is large, only about 1 MiB of messages are read for their keys.
 sample AS MATERIALIZED (
     SELECT min($11, 1 + 1048576 / (1 + coalesce((
         SELECT length(body) FROM outbox_messages
-        WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
+        WHERE namespace = +$1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
         ORDER BY due_at, id LIMIT 1), 0))) AS messages),
 oldest AS MATERIALIZED (
     SELECT ordering_key FROM outbox_messages
-    WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
+    WHERE namespace = +$1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
     ORDER BY due_at, id LIMIT (SELECT messages FROM sample)),
 -- Messages with the same ordering key are published one after another, so only the first of them is
@@ -22,19 +25,19 @@ first_of_key AS MATERIALIZED (
     SELECT id, due_at FROM (SELECT DISTINCT ordering_key FROM oldest) AS oldest CROSS JOIN outbox_messages
     WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id = (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND ordering_key >= oldest.ordering_key AND dead_at IS NULL
+        WHERE namespace = +$1 AND ordering_key >= oldest.ordering_key AND dead_at IS NULL
         ORDER BY ordering_key, id LIMIT 1)),
 -- The first message of each key from `$6` on, with one index lookup for each key. Only the rows
 -- that `others` reads are computed.
 heads AS (
     SELECT id, due_at, ordering_key FROM outbox_messages WHERE id = (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND ordering_key >= $6 AND dead_at IS NULL
+        WHERE namespace = +$1 AND ordering_key >= +$6 AND dead_at IS NULL
         ORDER BY ordering_key, id LIMIT 1)
     UNION ALL
     SELECT head.id, head.due_at, head.ordering_key FROM heads CROSS JOIN outbox_messages AS head WHERE head.id = (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND ordering_key > heads.ordering_key AND dead_at IS NULL
+        WHERE namespace = +$1 AND ordering_key > heads.ordering_key AND dead_at IS NULL
         ORDER BY ordering_key, id LIMIT 1)),
 -- If the oldest messages share their keys or must wait, other keys fill the batch.
 room AS MATERIALIZED (
@@ -50,19 +53,19 @@ likely AS MATERIALIZED (
         SELECT value AS key FROM json_each($10)
         UNION SELECT ordering_key FROM (
             SELECT ordering_key FROM outbox_messages
-            WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
+            WHERE namespace = +$1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
                 AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
             ORDER BY due_at DESC, id DESC LIMIT min(16, (SELECT messages FROM sample)))
         LIMIT CASE WHEN $6 IS NULL AND (SELECT messages FROM room) > 0 THEN -1 ELSE 0 END
     ) AS keys CROSS JOIN outbox_messages
     WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id = (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND ordering_key >= keys.key AND dead_at IS NULL
+        WHERE namespace = +$1 AND ordering_key >= keys.key AND dead_at IS NULL
         ORDER BY ordering_key, id LIMIT 1)),
 due AS MATERIALIZED (
     SELECT id, due_at, (SELECT length(body) FROM outbox_messages WHERE id = found.id) AS size FROM (
         SELECT * FROM without_key UNION SELECT * FROM first_of_key UNION SELECT * FROM others UNION SELECT * FROM likely
-        ORDER BY due_at, id LIMIT $2) AS found)
+        ORDER BY due_at, id LIMIT +$2) AS found)
 UPDATE outbox_messages
 SET leased_by = $3, waiting_since = CAST(unixepoch('subsec') * 1000 AS INTEGER),
     due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $4,
