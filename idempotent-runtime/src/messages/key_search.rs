@@ -20,9 +20,10 @@ const PAUSE_FACTOR: u32 = 50;
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// Further keys are left to the next pass.
 const MAX_ACTIVE_KEYS: usize = 1000;
-/// During a pause, a lease looks only at this many of the oldest messages if the lease before it has
-/// found no key, because they are probably still blocked.
-const IDLE_OLDEST_MESSAGES: u16 = 16;
+/// If a lease has found few keys, most of the oldest messages are blocked, and probably stay so.
+/// During a pause, the next lease therefore looks at only this many of them for each key that was
+/// found, or in total if there was none.
+const OLDEST_MESSAGES_PER_KEY: u16 = 16;
 
 pub(super) struct KeySearch {
     /// Where the current pass continues. This moves after each full batch, so that every key gets
@@ -36,8 +37,8 @@ pub(super) struct KeySearch {
     paused_until: Instant,
     /// The keys whose messages have just ended, oldest first.
     active_keys: VecDeque<String>,
-    /// True if the last lease has returned a message with an ordering key.
-    has_found_key: bool,
+    /// How many messages of the last lease had an ordering key.
+    found_keys: u16,
 }
 
 /// Where one lease looks.
@@ -68,7 +69,7 @@ impl KeySearch {
             has_left_messages: false,
             paused_until: clock::now(),
             active_keys: VecDeque::new(),
-            has_found_key: false,
+            found_keys: 0,
         }
     }
 
@@ -89,8 +90,8 @@ impl KeySearch {
         Search {
             first_key: (!is_paused).then(|| self.next_key.clone()),
             active_keys: json!(active_keys.collect::<Vec<_>>()).to_string(),
-            oldest_messages: if is_paused && !self.has_found_key {
-                limit.min(IDLE_OLDEST_MESSAGES)
+            oldest_messages: if is_paused {
+                limit.min(OLDEST_MESSAGES_PER_KEY.saturating_mul(self.found_keys.max(1)))
             } else {
                 limit
             },
@@ -104,11 +105,11 @@ impl KeySearch {
     pub(super) fn end<'a>(
         &mut self,
         search: Search,
-        keys: impl DoubleEndedIterator<Item = Option<&'a str>>,
+        keys: impl DoubleEndedIterator<Item = Option<&'a str>> + Clone,
         end: BatchEnd,
     ) {
-        let mut keys = keys.flatten().peekable();
-        self.has_found_key = keys.peek().is_some();
+        let mut keys = keys.flatten();
+        self.found_keys = u16::try_from(keys.clone().count()).unwrap_or(u16::MAX);
         let Some(first_key) = search.first_key else {
             return;
         };
