@@ -227,7 +227,7 @@ impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, 
         if step.is_replay {
             return Ok(step);
         }
-        if !step.is_journal_stored() {
+        if !step.steps.journal.is_stored() {
             step.notify(Point::BeforeJournal);
         }
         let was_in_doubt = step.steps.journal.step_in_doubt().is_some();

@@ -43,14 +43,12 @@ impl RequestedStep {
         let mut step = Step::new(kind, name);
         // Once its journal is stored, a workflow may have had an effect, and must be able to end.
         let is_stored = steps.journal.is_stored();
-        let json = json::write(
-            input,
-            if is_stored {
-                usize::MAX
-            } else {
-                MAX_INPUT_BYTES
-            },
-        );
+        let limit = if is_stored {
+            usize::MAX
+        } else {
+            MAX_INPUT_BYTES
+        };
+        let json = json::write(input, limit);
         if let Ok(json) = &json {
             step.input_digest = const_hex::encode(json_digest(json.as_bytes()));
         }
@@ -184,7 +182,7 @@ impl<'a> CurrentStep<'a> {
             return Ok(());
         };
         // A journal that is not stored yet cannot be parked.
-        let kind = if self.is_journal_stored() {
+        let kind = if self.steps.journal.is_stored() {
             StepErrorKind::JournalFull
         } else {
             StepErrorKind::Misuse
@@ -199,10 +197,6 @@ impl<'a> CurrentStep<'a> {
     pub(super) fn scope<F: Future>(&self, code: F) -> impl Future<Output = F::Output> + use<F> {
         let context = TaskContext::Step(self.step.name.clone());
         context.scope(code).instrument(self.span.handle())
-    }
-
-    pub(super) fn is_journal_stored(&self) -> bool {
-        self.steps.journal.is_stored()
     }
 
     pub(super) fn set_result<T: Serialize + DeserializeOwned>(

@@ -56,7 +56,7 @@ impl Steps {
                 .map_err(|error| step.failed(error))
                 .and_then(|value| step.set_result(&value))?;
             step.read_result::<T>()?;
-            if step.is_journal_stored() {
+            if step.steps.journal.is_stored() {
                 step.notify(Point::ValueRead);
                 step.write().await?;
             } else {
