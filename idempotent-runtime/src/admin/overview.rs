@@ -16,8 +16,6 @@ use crate::{
 };
 
 const OLDEST_JOURNALS: usize = 5;
-/// The count of overdue workflows reads at most this many journals, so that the page stays fast.
-const MAX_READ_JOURNALS: usize = 2000;
 
 /// A part that cannot be read is `None`, so that an outage does not hide the other parts.
 #[derive(Serialize)]
@@ -46,8 +44,6 @@ struct JournalSummary {
     paused: usize,
     in_doubt: usize,
     overdue: usize,
-    /// True if more workflows may be overdue, because only the oldest journals were read.
-    overdue_is_partial: bool,
     oldest_age_seconds: Seconds,
     stuck_age_seconds: Seconds,
     oldest: Vec<JournalView>,
@@ -105,15 +101,13 @@ async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
     let stats = admin.runtime.operator().journal_stats().await?;
     let filter = JournalFilter::new().page_size(OLDEST_JOURNALS);
     let oldest = admin.runtime.operator().journals(&filter).await?.journals;
-    let overdue = admin.runtime.operator().count_overdue(MAX_READ_JOURNALS);
     Ok(JournalSummary {
         open: stats.open,
         waiting: stats.waiting,
         parked: stats.parked,
         paused: stats.paused,
         in_doubt: stats.in_doubt,
-        overdue: overdue.await?,
-        overdue_is_partial: stats.open > MAX_READ_JOURNALS,
+        overdue: stats.overdue,
         oldest_age_seconds: stats.oldest_age.into(),
         stuck_age_seconds: stats.stuck_age.into(),
         oldest: oldest.into_iter().map(JournalView::for_list).collect(),

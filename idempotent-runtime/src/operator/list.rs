@@ -2,21 +2,20 @@
 
 use std::{fmt, ops::ControlFlow, str::FromStr, time::Duration};
 
-use super::{
-    OperatorHandle,
-    open_journal::{OpenJournal, is_overdue},
-    route::Route,
-};
+use super::{OperatorHandle, open_journal::OpenJournal, route::Route};
 use crate::{
     error::{Error, ErrorKind},
     journal::{Journal, JournalLabel, count_journals},
-    store::{JournalList, JournalStats, Journals, ListPosition, report_unlisted},
+    store::{
+        JournalList, JournalStats, Journals, ListPosition, journal_entry::is_overdue,
+        report_unlisted,
+    },
 };
 
 const DEFAULT_PAGE_SIZE: usize = 100;
-/// Enough for a default page, and for the journal which shows that there is another one.
-const BATCH_SIZE: usize = DEFAULT_PAGE_SIZE + 1;
 const MAX_PAGE_SIZE: usize = 1000;
+/// A search reads this many times more journals after each batch in which too few have matched.
+const BATCH_GROWTH: usize = 10;
 
 /// Selects a page of open journals. A journal must match all conditions that are set.
 ///
@@ -171,7 +170,7 @@ impl JournalFilter {
             (self.in_doubt, journal.step_in_doubt().is_some()),
             (self.parked, is_parked && !is_paused),
             (self.paused, is_paused),
-            (self.overdue, is_overdue(journal)),
+            (self.overdue, is_overdue(journal.due_at(), journal.read_at)),
         ];
         let route = self.route.as_ref();
         journal.stuck_age() >= self.stuck_for
@@ -188,10 +187,11 @@ impl JournalFilter {
     async fn search(
         &self,
         store: &dyn Journals,
+        first_batch: usize,
         mut visit: impl FnMut(ListPosition, &Journal) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
-        let mut limit = BATCH_SIZE;
+        let mut limit = first_batch;
         loop {
             let batch = store.list(self.shortest_list(), after, limit).await?;
             for (id, entry) in &batch {
@@ -209,8 +209,7 @@ impl JournalFilter {
             if batch.len() < limit {
                 return Ok(());
             }
-            // Few journals match, so the search may have to read many.
-            limit = MAX_PAGE_SIZE;
+            limit = (limit * BATCH_GROWTH).min(MAX_PAGE_SIZE);
         }
     }
 }
@@ -280,27 +279,9 @@ impl OperatorHandle<'_> {
                 count += 1;
                 ControlFlow::Continue(())
             };
-            filter.search(store, add).await?;
+            filter.search(store, DEFAULT_PAGE_SIZE, add).await?;
         }
         Ok(count)
-    }
-
-    /// Counts the overdue workflows among the oldest `limit` journals. No store has an index of them.
-    #[cfg(feature = "admin")]
-    pub(crate) async fn count_overdue(self, limit: usize) -> Result<usize, Error> {
-        let (mut overdue, mut read) = (0, 0);
-        if let Some(store) = self.runtime.engine.store().journals() {
-            let add = |_, journal: &Journal| {
-                overdue += usize::from(is_overdue(journal));
-                read += 1;
-                if read < limit {
-                    return ControlFlow::Continue(());
-                }
-                ControlFlow::Break(())
-            };
-            JournalFilter::new().search(store, add).await?;
-        }
-        Ok(overdue)
     }
 
     /// Lists open journals, oldest first, including those of running requests. The list of a store
@@ -332,7 +313,7 @@ impl OperatorHandle<'_> {
                 }
                 ControlFlow::Continue(())
             };
-            filter.search(store, collect).await?;
+            filter.search(store, page_size + 1, collect).await?;
         }
         let last = found.get(page_size - 1).filter(|_| found.len() > page_size);
         let next = last.map(|(position, _)| JournalCursor(*position));

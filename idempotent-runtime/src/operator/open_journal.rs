@@ -12,11 +12,8 @@ use crate::{
     journal::{Journal, JournalLabel, ParkReason, SharedStep, Step, StepKind, StepState},
     key::StorageKey,
     record::Token,
-    store::Entry,
+    store::{Entry, journal_entry::is_overdue},
 };
-
-/// A worker that runs and has free slots begins a due attempt well within this time.
-const OVERDUE_AFTER_MS: i64 = 60_000;
 
 /// A request that has had an effect, or may have had one, and has no final response. All times are
 /// on the clock of the store.
@@ -72,7 +69,7 @@ pub struct WorkflowStatus {
     /// no worker has begun yet. `None` while the workflow is running, paused or parked.
     pub next_attempt: Option<SystemTime>,
     /// True if the next attempt has been due for more than a minute, because no worker runs this
-    /// workflow, or the worker does not keep up. A workflow that needs a decision is not overdue.
+    /// workflow, or the worker does not keep up.
     pub is_overdue: bool,
 }
 
@@ -215,7 +212,7 @@ impl OpenJournal {
                     .due_at()
                     .filter(|_| !is_running)
                     .map(|due| time(Some(due))),
-                is_overdue: is_overdue(journal),
+                is_overdue: is_overdue(journal.due_at(), journal.read_at),
             }),
             opened_at: time(journal.opened_at),
             age: journal.age(),
@@ -272,12 +269,6 @@ pub(super) fn recorded_steps(
         }
     };
     steps.iter().enumerate().map(recorded).collect()
-}
-
-/// The due time of a running workflow is after the end of its lease.
-pub(super) fn is_overdue(journal: &Journal) -> bool {
-    let is_late = |due: UnixMillis| due.saturating_add(OVERDUE_AFTER_MS) < journal.read_at;
-    journal.due_at().is_some_and(is_late) && !journal.needs_decision()
 }
 
 pub(super) fn time(millis: Option<UnixMillis>) -> SystemTime {

@@ -11,6 +11,9 @@ use crate::{
     record::Token,
 };
 
+/// A worker that runs and has free slots begins a due attempt well within this time.
+pub(crate) const OVERDUE_AFTER_MS: i64 = 60_000;
+
 /// The stored form of a journal, which records the steps of a
 /// [workflow](crate::workflow::Workflow).
 ///
@@ -86,9 +89,16 @@ impl JournalEntry {
     /// times. Returns `None` if the journal has no due time.
     #[must_use]
     pub fn due_position(&self, key: StorageKey) -> Option<(&str, ListPosition)> {
-        let Schedule { workflow, due_in } = self.schedule.as_ref()?;
-        let time = self.written_at.saturating_add(clock::to_millis((*due_in)?));
-        Some((workflow, ListPosition { time, key }))
+        let time = self.due_at()?;
+        Some((
+            &self.schedule.as_ref()?.workflow,
+            ListPosition { time, key },
+        ))
+    }
+
+    fn due_at(&self) -> Option<UnixMillis> {
+        let due_in = self.schedule.as_ref()?.due_in?;
+        Some(self.written_at.saturating_add(clock::to_millis(due_in)))
     }
 
     /// Counts this journal in `stats`, as a store must at the time `now`.
@@ -106,9 +116,15 @@ impl JournalEntry {
             Some(_) => {}
         }
         stats.open += 1;
+        stats.overdue += usize::from(is_overdue(self.due_at(), now));
         stats.oldest_age = stats.oldest_age.max(age(self.opened_at, now));
         stats.stuck_age = stats.stuck_age.max(age(self.stuck_since, now));
     }
+}
+
+/// A running workflow is not overdue, because its due time is after the end of its lease.
+pub(crate) fn is_overdue(due_at: Option<UnixMillis>, now: UnixMillis) -> bool {
+    due_at.is_some_and(|due| due.saturating_add(OVERDUE_AFTER_MS) < now)
 }
 
 /// Zero for a time that is missing, or is in the future.
@@ -247,6 +263,8 @@ pub struct JournalStats {
     pub parked: usize,
     /// The workflows that an operator has paused.
     pub paused: usize,
+    /// The workflows that are [overdue](crate::operator::WorkflowStatus::is_overdue).
+    pub overdue: usize,
     /// The age of the oldest open journal. Zero if there is none.
     pub oldest_age: Duration,
     /// The longest time for which a journal has been stuck. This counts from its first step, or from

@@ -128,6 +128,13 @@ pub(crate) async fn the_overview_counts_overdue_workflows(site: Site) {
     );
     let list = follow_tile(&site, "Overdue").await;
     assert_shows(&list, 200, &["order of ada", ">1 on this page"]);
+
+    // Their keys have expired at the provider, but still no worker has come to park them.
+    advance(Duration::from_hours(24)).await;
+    let overview = site.get("overview").await;
+    assert_shows(&overview, 200, &["Overdue <strong>2</strong>"]);
+    let list = follow_tile(&site, "Overdue").await;
+    assert_shows(&list, 200, &["order of bob", ">2 on this page"]);
 }
 
 pub(crate) async fn a_form_says_when_it_needs_a_pause(site: Site) {

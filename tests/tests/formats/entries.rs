@@ -117,6 +117,7 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     let stats = journals.stats().await.unwrap();
     assert_eq!([stats.open, stats.in_doubt, stats.crashing], [9, 6, 1]);
     assert_eq!([stats.parked, stats.paused, stats.waiting], [2, 1, 1]);
+    assert_eq!(stats.overdue, 6);
     assert_eq!(stats.stuck_age, stats.oldest_age);
     let of_caller = journals.count_open(payment.caller.unwrap()).await;
     assert_eq!(of_caller.unwrap(), 8);

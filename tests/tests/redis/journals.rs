@@ -1,6 +1,9 @@
 //! Journals and their index on the server.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use axum::{BoxError, Extension, Router, routing::post};
 use idempotent_runtime::{
@@ -131,6 +134,7 @@ async fn the_worker_finishes_open_payments_on_a_full_server() {
 
 #[tokio::test]
 async fn a_due_journal_that_is_deleted_by_hand_leaves_the_due_index_and_does_not_run() {
+    let (log, _guard) = Log::begin();
     let server = RedisServer::start();
     let store = store(&server).await;
     let first = Payments::on(store.clone());
@@ -152,6 +156,8 @@ async fn a_due_journal_that_is_deleted_by_hand_leaves_the_due_index_and_does_not
     second.drain().await;
     assert_eq!((members(), due().await), (String::new(), vec![]));
     assert_eq!(second.calls(), 1);
+    // The worker reports it, because nobody may ever read the list.
+    assert!(log.with("evicted or deleted")[0].contains(&deleted.to_string()));
     assert_eq!(server.cli(&["EXISTS", &stored(&deleted)]), "0");
 }
 
@@ -216,21 +222,12 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_and_leaves_the_index() {
     let stats = store.stats().await.unwrap();
     assert_eq!((stats.open, stats.in_doubt), (1, 1));
     assert_eq!(payments.pay("kept").await.status, 200);
-    assert_eq!(
-        store
-            .list_due(WORKFLOW, AgeRange::ALL, ListPosition::START, 10)
-            .await
-            .unwrap(),
-        []
-    );
+    // Without a worker, a due time that stayed would be counted as overdue forever.
     assert_eq!(keys(&server).len(), 1, "no index is left");
     assert_eq!(payments.listed().await, []);
-    // The list and the worker each report it once, because nobody may ever read the list.
-    let lines: [_; 2] = log.with("evicted or deleted").try_into().unwrap();
-    for line in lines {
-        assert!(line.contains("ERROR"), "{line}");
-        assert!(line.contains(&deleted.to_string()), "{line}");
-    }
+    let [line] = log.with("evicted or deleted").try_into().unwrap();
+    assert!(line.contains("ERROR"), "{line}");
+    assert!(line.contains(&deleted.to_string()), "{line}");
 }
 
 #[tokio::test]
@@ -326,6 +323,35 @@ async fn one_script_counts_the_journals_of_all_indexes() {
     assert_eq!((stats.open, stats.in_doubt), (10, 10));
     let commands = server.cli(&["INFO", "commandstats"]);
     assert!(commands.contains("cmdstat_evalsha:calls=1,"), "{commands}");
+}
+
+#[tokio::test]
+async fn the_overdue_journals_of_all_workflows_are_counted() {
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let id = Payments::on(store.clone()).leave_open("k").await;
+    let now = UNIX_EPOCH.elapsed().unwrap().as_millis();
+    for workflow in ["a", "a-b", "open"] {
+        for due_for in [20_000, 70_000, 80_000] {
+            let member = format!("due {workflow} {:015} {id}", now - due_for);
+            server.cli(&["ZADD", &index(id), "0", &member]);
+        }
+    }
+    for damaged in [
+        "due",
+        "due ",
+        "due a",
+        "dueling",
+        "open",
+        "stuck",
+        "zebra 1 2",
+    ] {
+        server.cli(&["ZADD", &index(id), "0", damaged]);
+    }
+
+    let stats = store.stats().await.unwrap();
+    assert_eq!((stats.open, stats.in_doubt, stats.overdue), (1, 1, 6));
+    assert!(stats.oldest_age > Duration::ZERO && stats.stuck_age > Duration::ZERO);
 }
 
 #[tokio::test]

@@ -18,6 +18,7 @@ on_both! {
     a_page_is_filled_up_after_an_unreadable_row
     a_row_with_a_damaged_key_is_logged_and_hides_no_other_journal
     the_purge_keeps_an_open_journal_for_years
+    a_journal_is_counted_as_overdue_a_minute_after_its_due_time
     the_worker_passes_a_due_journal_that_it_cannot_read
 }
 
@@ -110,6 +111,16 @@ async fn the_purge_keeps_an_open_journal_for_years(database: EditableDatabase) {
         .await;
     assert_eq!(database.service.next_store().purge().await.unwrap(), 1);
     assert_eq!(payments.listed().await, [open]);
+}
+
+async fn a_journal_is_counted_as_overdue_a_minute_after_its_due_time(database: EditableDatabase) {
+    let payments = payments(&database);
+    payments.leave_open("k").await;
+    for (earlier, overdue) in [("due_at - 20000", 0), ("due_at - 60000", 1)] {
+        database.set("due_at", earlier, earlier).await;
+        let stats = payments.runtime.operator().journal_stats().await.unwrap();
+        assert_eq!((stats.open, stats.overdue), (1, overdue));
+    }
 }
 
 async fn the_worker_passes_a_due_journal_that_it_cannot_read(database: EditableDatabase) {

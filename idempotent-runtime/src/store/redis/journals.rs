@@ -40,6 +40,7 @@ use crate::{
     store::{
         self, AgeRange, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
         Journals, ListPosition, StorageKey, Store, StoreErrorKind, Swap, UnixMillis, format,
+        journal_entry::OVERDUE_AFTER_MS,
     },
 };
 
@@ -85,7 +86,7 @@ impl List<'_> {
 }
 
 /// The counts and the ages that `stats.lua` returns for an index.
-type IndexStats = ([usize; 6], [i64; 2]);
+type IndexStats = ([usize; 7], [i64; 2]);
 
 fn is_open_journal(entry: Option<&Entry>) -> bool {
     matches!(entry, Some(Entry::Journal(journal)) if journal.state.is_open())
@@ -156,11 +157,14 @@ impl RedisStore {
     }
 
     async fn stats_of_each_index(&self) -> store::Result<Vec<IndexStats>> {
-        if let Some(all) = self.read_all_indexes(&STATS, &[]).await {
+        let overdue_after = OVERDUE_AFTER_MS.to_string();
+        let values = &[overdue_after.as_bytes()];
+        if let Some(all) = self.read_all_indexes(&STATS, values).await {
             return Ok(all);
         }
         let parts = self.indexes().into_iter().map(|index| async move {
-            let part: RedisResult<Vec<_>> = self.connection.run(&STATS, &[&index], &[], None).await;
+            let part: RedisResult<Vec<_>> =
+                self.connection.run(&STATS, &[&index], values, None).await;
             part.map_err(|error| explain(&index, error))
         });
         Ok(try_join_all(parts).await?.concat())
@@ -450,13 +454,14 @@ impl Journals for RedisStore {
     async fn stats(&self) -> store::Result<JournalStats> {
         let mut stats = JournalStats::default();
         for (counts, ages) in self.stats_of_each_index().await? {
-            let [open, waiting, in_doubt, crashing, parked, paused] = counts;
+            let [open, waiting, in_doubt, crashing, parked, paused, overdue] = counts;
             stats.open += open;
             stats.waiting += waiting;
             stats.in_doubt += in_doubt;
             stats.crashing += crashing;
             stats.parked += parked;
             stats.paused += paused;
+            stats.overdue += overdue;
             let [oldest_age, stuck_age] = ages;
             stats.oldest_age = stats.oldest_age.max(clock::from_millis(oldest_age));
             stats.stuck_age = stats.stuck_age.max(clock::from_millis(stuck_age));

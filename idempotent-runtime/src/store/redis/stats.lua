@@ -1,19 +1,41 @@
 -- For each index that lists a journal: returns its counts, and the ages of its oldest and of its
--- longest stuck journal in milliseconds. The time of each command grows only with the logarithm of
--- the size of the index.
--- KEYS: the indexes.
+-- longest stuck journal in milliseconds. The script jumps from one group of members to the next. An
+-- empty group needs no command, and the due times of each workflow need two. The time of each
+-- command grows only with the logarithm of the size of the index.
+-- KEYS: the indexes. ARGV: after how many milliseconds a due journal is overdue.
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local overdue_before = string.format('%015d', now - ARGV[1])
+local function count(index, group, last)
+  return redis.call('ZLEXCOUNT', index, '(' .. group .. ' ', '(' .. group .. last)
+end
 local all = {}
 for _, index in ipairs(KEYS) do
-  local counts, ages = {}, {}
-  for i, prefix in ipairs({'open', 'waiting', 'in_doubt', 'crashing', 'parked', 'paused'}) do
-    counts[i] = redis.call('ZLEXCOUNT', index, '(' .. prefix .. ' ', '(' .. prefix .. '!')
+  local counts = {open = 0, waiting = 0, in_doubt = 0, crashing = 0, parked = 0, paused = 0}
+  local overdue, ages = 0, {}
+  -- The members of callers come first, and are not needed. `!` is the character after the space.
+  local after = 'caller!'
+  while true do
+    local first = redis.call('ZRANGE', index, '(' .. after, '+', 'BYLEX', 'LIMIT', 0, 1)[1]
+    if not first then break end
+    local workflow = string.match(first, '^(due %S+) %d')
+    local group = workflow or string.match(first, '^(%S+) %x')
+    if workflow then
+      overdue = overdue + count(index, workflow, ' ' .. overdue_before)
+    elseif counts[group] then
+      counts[group] = count(index, group, '!')
+    end
+    if group == 'open' or group == 'stuck' then
+      ages[group] = now - (string.match(first, '^%a+ (%d+)') or now)
+    end
+    -- A damaged member must not hide the members behind it.
+    after = (group and group ~= 'due') and group .. '!' or first
   end
-  for i, prefix in ipairs({'open', 'stuck'}) do
-    local first = redis.call('ZRANGE', index, '(' .. prefix .. ' ', '(' .. prefix .. '!', 'BYLEX', 'LIMIT', 0, 1)
-    ages[i] = now - (string.match(first[1] or '', '^%a+ (%d+)') or now)
+  if counts.open > 0 then
+    all[#all + 1] = {
+      {counts.open, counts.waiting, counts.in_doubt, counts.crashing, counts.parked, counts.paused, overdue},
+      {ages.open or 0, ages.stuck or 0},
+    }
   end
-  if counts[1] > 0 then all[#all + 1] = {counts, ages} end
 end
 return all

@@ -16,6 +16,11 @@ if open then
   if not stored_opened then
     table.insert(members, 'caller ' .. caller .. ' ' .. id)
     table.insert(members, 'waiting ' .. id)
+    -- The workflow and the due time were lost with the entry, so this member must be searched. The
+    -- limit keeps the script short. Beyond it, the worker removes the member when it is due.
+    for _, due in ipairs(redis.call('ZRANGE', KEYS[2], '(due ', '(due!', 'BYLEX', 'LIMIT', 0, 1000)) do
+      if string.find(due, id, -#id, true) then table.insert(members, due) end
+    end
   end
 end
 -- This must be the last command for the index, because it may empty it: see `swap.lua`.

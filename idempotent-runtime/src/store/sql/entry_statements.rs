@@ -19,7 +19,8 @@ use crate::{
     record::Token,
     store::{
         AgeRange, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalState,
-        JournalStats, ListPosition, Put, Schedule, StoreError, Swap, format, report_unlisted,
+        JournalStats, ListPosition, Put, Schedule, StoreError, Swap, format,
+        journal_entry::OVERDUE_AFTER_MS, report_unlisted,
     },
 };
 
@@ -470,7 +471,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         &self,
         connection: &mut DB::Connection,
     ) -> Result<JournalStats, StoreError> {
-        let values = [Value::Text(self.namespace.as_str())];
+        let values = [
+            Value::Text(self.namespace.as_str()),
+            Value::Number(OVERDUE_AFTER_MS),
+        ];
         let mut rows = DB::fetch(connection, &self.sql(STATS), &values).await?;
         Ok(rows.pop().unwrap_or_default())
     }

@@ -104,6 +104,7 @@ impl FromColumns for JournalStats {
             crashing: count("crashing")?,
             parked: count("parked")?,
             paused: count("paused")?,
+            overdue: count("overdue")?,
             oldest_age: age(row.column("opened_at")?, now),
             stuck_age: age(row.column("stuck_since")?, now),
         })

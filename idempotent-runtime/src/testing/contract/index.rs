@@ -198,7 +198,9 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         };
         let mut wanted = before;
         if let (Some(journal), Swap::Written { at }) = (open, swap) {
-            journal.add_to(&mut wanted, at);
+            let mut written = journal.clone();
+            written.stamp(at);
+            written.add_to(&mut wanted, at);
         }
         // The counts come first, because a store may repair its index while it lists.
         compare_stats(&situation, with_timeout(journals.stats()).await?, wanted)?;
@@ -232,6 +234,8 @@ fn compare_stats(situation: &str, found: JournalStats, wanted: JournalStats) -> 
         ("parked journals", found.parked, wanted.parked),
         ("crashing journals", found.crashing, wanted.crashing),
         ("paused journals", found.paused, wanted.paused),
+        // No journal of this check is due for a minute, so this finds only a count that is too high.
+        ("overdue journals", found.overdue, wanted.overdue),
     ] {
         let what = format!("count of {name} {situation}");
         compare(&what, &found.to_string(), &wanted.to_string())?;

@@ -1,4 +1,5 @@
 -- Counts the open journals in one pass. The condition `<>` selects a partial index.
+-- A journal is overdue $2 milliseconds after its due time. The subquery reads the clock only once.
 SELECT
     count(*) AS open,
     count(*) FILTER (WHERE journal_state = 'waiting') AS waiting,
@@ -6,6 +7,9 @@ SELECT
     count(*) FILTER (WHERE journal_state = 'crashing') AS crashing,
     count(*) FILTER (WHERE workflow IS NOT NULL AND due_at IS NULL) AS parked,
     count(*) FILTER (WHERE workflow IS NULL) AS paused,
+    count(*) FILTER (
+        WHERE due_at < (SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER) - $2)
+    ) AS overdue,
     min(opened_at) AS opened_at,
     min(stuck_since) AS stuck_since,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at
