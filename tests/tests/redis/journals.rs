@@ -222,7 +222,7 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_and_leaves_the_index() {
     let stats = store.stats().await.unwrap();
     assert_eq!((stats.open, stats.in_doubt), (1, 1));
     assert_eq!(payments.pay("kept").await.status, 200);
-    // Without a worker, a due time that stayed would be counted as overdue forever.
+    // If no replica has the workflow, a due time that stayed would be counted as overdue.
     assert_eq!(keys(&server).len(), 1, "no index is left");
     assert_eq!(payments.listed().await, []);
     let [line] = log.with("evicted or deleted").try_into().unwrap();

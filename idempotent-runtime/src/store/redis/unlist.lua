@@ -17,7 +17,7 @@ if open then
     table.insert(members, 'caller ' .. caller .. ' ' .. id)
     table.insert(members, 'waiting ' .. id)
     -- The workflow and the due time were lost with the entry, so this member must be searched. The
-    -- limit keeps the script short. Beyond it, the worker removes the member when it is due.
+    -- limit keeps the script short. The next list of due journals removes a member that is missed.
     for _, due in ipairs(redis.call('ZRANGE', KEYS[2], '(due ', '(due!', 'BYLEX', 'LIMIT', 0, 1000)) do
       if string.find(due, id, -#id, true) then table.insert(members, due) end
     end
