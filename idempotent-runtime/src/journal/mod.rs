@@ -394,8 +394,9 @@ impl Journal {
             lines.push(b'\n');
         }
         drop(serde_json::to_writer(&mut lines, &self.content));
-        // A store in memory would keep the spare capacity too, without counting it.
-        lines.into_boxed_slice().into()
+        // A store in memory would keep the spare capacity too, without counting it. Shrinking the
+        // buffer instead would leave a hole in the heap behind each journal.
+        Bytes::copy_from_slice(&lines)
     }
 
     fn summary(&self) -> Content {
@@ -431,9 +432,8 @@ impl Journal {
         for step in &mut closed.steps {
             step.make_mut().input_digest.clear();
         }
-        let mut json = serde_json::to_string(&closed).unwrap_or_default();
-        json.shrink_to_fit();
-        json
+        // The copy has no spare capacity, as in `to_lines`.
+        String::from(&serde_json::to_string(&closed).unwrap_or_default())
     }
 
     pub(crate) fn entry_version(&self) -> EntryVersion {
