@@ -60,17 +60,28 @@ impl Journals for MemoryStore {
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
         // A search reads one page after another, and would otherwise block its thread.
         yield_now().await;
-        // All shards are locked, so that no journal closes between the two passes.
+        // All shards are locked, so that no journal closes while their lists are merged.
         let shards: Vec<_> = self.shards.iter().map(Mutex::lock).collect();
-        let mut positions = Vec::new();
-        for shard in &shards {
-            let later = shard.positions(list, Bound::Excluded(after));
-            positions.extend(later.take(limit).map(|position| (position, shard)));
-        }
-        positions.sort_by_key(|(position, _)| *position);
+        let mut lists: Vec<_> = shards
+            .iter()
+            .map(|shard| {
+                (
+                    shard,
+                    shard.positions(list, Bound::Excluded(after)).peekable(),
+                )
+            })
+            .collect();
+        let now = clock::now();
         let mut journals = Vec::new();
-        for (position, shard) in positions.into_iter().take(limit) {
-            if let Some(Entry::Journal(journal)) = self.read(shard, &position.key, clock::now()) {
+        while journals.len() < limit {
+            let heads = lists
+                .iter_mut()
+                .filter_map(|(shard, rest)| Some((*rest.peek()?, shard, rest)));
+            let Some((position, shard, rest)) = heads.min_by_key(|(position, ..)| *position) else {
+                break;
+            };
+            rest.next();
+            if let Some(Entry::Journal(journal)) = self.read(shard, &position.key, now) {
                 journals.push((position.key, *journal));
             }
         }
