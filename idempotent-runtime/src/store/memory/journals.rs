@@ -121,10 +121,13 @@ impl Journals for MemoryStore {
         for shard in &*self.shards {
             yield_now().await;
             let shard = shard.lock();
-            for position in shard.positions(JournalList::Open, Bound::Unbounded) {
-                if let Some(pinned) = shard.pinned.get(&position.key)
-                    && let Entry::Journal(journal) = &pinned.entry
-                {
+            // In two short loops, the processor waits for several cache misses at once.
+            let open: Vec<_> = shard
+                .positions(JournalList::Open, Bound::Unbounded)
+                .filter_map(|position| shard.pinned.get(&position.key))
+                .collect();
+            for pinned in open {
+                if let Entry::Journal(journal) = &pinned.entry {
                     journal.add_to(&mut stats, now);
                 }
             }
