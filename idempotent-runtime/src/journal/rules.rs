@@ -11,7 +11,7 @@ use crate::{
     key::StorageKey,
     random,
     record::Token,
-    store::Entry,
+    store::{Entry, journal_entry::is_overdue},
 };
 
 /// After this many lost attempts in a row, the next attempt waits.
@@ -117,6 +117,10 @@ impl Journal {
 
     pub(crate) fn is_due(&self) -> bool {
         self.due_at().is_some_and(|due| due <= self.read_at)
+    }
+
+    pub(crate) fn is_overdue(&self) -> bool {
+        is_overdue(self.due_at(), self.read_at)
     }
 
     /// True if the next attempt, or the running one, follows a backoff after lost attempts.

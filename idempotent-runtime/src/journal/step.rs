@@ -98,7 +98,8 @@ impl Step {
 
 /// A step that the copies of a journal share. Each write stores the whole journal, but changes only
 /// its last step. So a step keeps its JSON, and is neither cloned nor serialized again.
-#[derive(Clone)]
+#[derive(Clone, Deserialize)]
+#[serde(from = "Step")]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct SharedStep(Arc<CachedStep>);
 
@@ -190,9 +191,9 @@ pub(super) fn write_steps<S: Serializer>(
 pub(super) fn read_steps<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<SharedStep>, D::Error> {
-    let mut steps = Vec::<Step>::deserialize(deserializer)?;
-    for step in steps.iter_mut().rev().skip(1) {
+    let mut steps = Vec::<SharedStep>::deserialize(deserializer)?;
+    for step in steps.iter_mut().rev().skip(1).map(SharedStep::make_mut) {
         step.last_try = step.last_try.or(step.first_try);
     }
-    Ok(steps.into_iter().map(SharedStep::from).collect())
+    Ok(steps)
 }

@@ -6,10 +6,7 @@ use super::{OperatorHandle, open_journal::OpenJournal, route::Route};
 use crate::{
     error::{Error, ErrorKind},
     journal::{Journal, JournalLabel, count_journals},
-    store::{
-        JournalList, JournalStats, Journals, ListPosition, journal_entry::is_overdue,
-        report_unlisted,
-    },
+    store::{JournalList, JournalStats, Journals, ListPosition, report_unlisted},
 };
 
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -170,7 +167,7 @@ impl JournalFilter {
             (self.in_doubt, journal.step_in_doubt().is_some()),
             (self.parked, is_parked && !is_paused),
             (self.paused, is_paused),
-            (self.overdue, is_overdue(journal.due_at(), journal.read_at)),
+            (self.overdue, journal.is_overdue()),
         ];
         let route = self.route.as_ref();
         journal.stuck_age() >= self.stuck_for
@@ -300,27 +297,21 @@ impl OperatorHandle<'_> {
             let message = format!("`page_size` is {page_size}, not between 1 and {MAX_PAGE_SIZE}");
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
-        let mut found = Vec::new();
+        let (mut journals, mut next) = (Vec::with_capacity(page_size), None);
         if let Some(store) = self.runtime.engine.store().journals() {
+            let mut last = None;
             let collect = |position: ListPosition, journal: &Journal| {
-                found.push((
-                    position,
-                    OpenJournal::new(store.namespace(), position.key, journal),
-                ));
-                // One more journal shows whether there is another page.
-                if found.len() > page_size {
+                // One more journal shows that there is another page.
+                if journals.len() == page_size {
+                    next = last;
                     return ControlFlow::Break(());
                 }
+                journals.push(OpenJournal::new(store.namespace(), position.key, journal));
+                last = Some(JournalCursor(position));
                 ControlFlow::Continue(())
             };
             filter.search(store, page_size + 1, collect).await?;
         }
-        let last = found.get(page_size - 1).filter(|_| found.len() > page_size);
-        let next = last.map(|(position, _)| JournalCursor(*position));
-        let journals = found.into_iter().map(|(_, journal)| journal);
-        Ok(JournalPage {
-            journals: journals.take(page_size).collect(),
-            next,
-        })
+        Ok(JournalPage { journals, next })
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     journal::{Journal, JournalLabel, ParkReason, SharedStep, Step, StepKind, StepState},
     key::StorageKey,
     record::Token,
-    store::{Entry, journal_entry::is_overdue},
+    store::Entry,
 };
 
 /// A request that has had an effect, or may have had one, and has no final response. All times are
@@ -212,7 +212,7 @@ impl OpenJournal {
                     .due_at()
                     .filter(|_| !is_running)
                     .map(|due| time(Some(due))),
-                is_overdue: is_overdue(journal.due_at(), journal.read_at),
+                is_overdue: journal.is_overdue(),
             }),
             opened_at: time(journal.opened_at),
             age: journal.age(),

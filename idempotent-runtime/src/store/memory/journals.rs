@@ -71,7 +71,7 @@ impl Journals for MemoryStore {
                 )
             })
             .collect();
-        let now = clock::now();
+        let read_at = self.time();
         let mut journals = Vec::new();
         while journals.len() < limit {
             let heads = lists
@@ -81,8 +81,12 @@ impl Journals for MemoryStore {
                 break;
             };
             rest.next();
-            if let Some(Entry::Journal(journal)) = self.read(shard, &position.key, now) {
-                journals.push((position.key, *journal));
+            // Only open journals are listed, and those never expire.
+            if let Some(pinned) = shard.pinned.get(&position.key)
+                && let Entry::Journal(journal) = &pinned.entry
+            {
+                let journal = JournalEntry::clone(journal);
+                journals.push((position.key, JournalEntry { read_at, ..journal }));
             }
         }
         Ok(journals)
