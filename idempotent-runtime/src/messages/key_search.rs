@@ -22,7 +22,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 const MAX_ACTIVE_KEYS: usize = 1000;
 /// If a lease has found few keys, most of the oldest messages are blocked, and probably stay so.
 /// During a pause, the next lease therefore looks at only this many of them for each key that was
-/// found, or in total if there was none.
+/// found. A relay that finds none does not read them at all: on PostgreSQL, they are behind the
+/// index entries that each retry leaves until the next vacuum.
 const OLDEST_MESSAGES_PER_KEY: u16 = 16;
 
 pub(super) struct KeySearch {
@@ -91,7 +92,7 @@ impl KeySearch {
             first_key: (!is_paused).then(|| self.next_key.clone()),
             active_keys: json!(active_keys.collect::<Vec<_>>()).to_string(),
             oldest_messages: if is_paused {
-                limit.min(OLDEST_MESSAGES_PER_KEY.saturating_mul(self.found_keys.max(1)))
+                limit.min(OLDEST_MESSAGES_PER_KEY.saturating_mul(self.found_keys))
             } else {
                 limit
             },

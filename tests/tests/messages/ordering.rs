@@ -315,16 +315,54 @@ async fn the_relay_does_not_look_at_every_waiting_key_for_each_message() {
     service.until_left(10_000).await;
     relay.stop().await;
 
+    let lookups = "SELECT idx_scan FROM pg_stat_user_tables WHERE relname = 'outbox_messages'";
+    let lookups = final_count(&service, MESSAGES, lookups).await / MESSAGES;
+    assert!(lookups < 2000, "{lookups} lookups for each message");
+}
+
+/// Each retry leaves an old entry at the start of the index of due times, until a vacuum removes it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_relay_does_not_read_the_old_versions_of_waiting_messages_for_each_message() {
+    const MESSAGES: i64 = 100;
+    let service = MessageService::postgres().await;
+    // With an open snapshot, PostgreSQL keeps these entries, and counts each one that is read.
+    let mut snapshot = service.pool.begin().await.unwrap();
+    let open = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+    sqlx::raw_sql(open).execute(&mut *snapshot).await.unwrap();
+    service.run(WAITING_KEYS).await;
+    let broker = Broker::new();
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    for count in 1..=MESSAGES {
+        service.enqueue([message("tea")]).await;
+        eventually("the message is published", async || {
+            broker.accepted().len().try_into() == Ok(count)
+        })
+        .await;
+    }
+    relay.stop().await;
+    snapshot.rollback().await.unwrap();
+
+    let entries = "SELECT idx_tup_read FROM pg_stat_user_indexes
+        WHERE indexrelname = 'outbox_messages_due_at'";
+    let entries = final_count(&service, MESSAGES, entries).await / MESSAGES;
+    assert!(entries < 5000, "{entries} index entries for each message");
+}
+
+/// Closes the pool, and reads a count of the server once it includes the `published` messages.
+async fn final_count(
+    service: &MessageService<sqlx::Postgres>,
+    published: i64,
+    query: &'static str,
+) -> i64 {
     // A session reports its counts when it ends.
     service.pool.close().await;
     let pool = sqlx::PgPool::connect(&service.url).await.unwrap();
     let count = async |sql| -> i64 { sqlx::query_scalar(sql).fetch_one(&pool).await.unwrap() };
     let deleted = "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 'outbox_messages'";
     eventually("the counts are complete", async || {
-        count(deleted).await == MESSAGES
+        count(deleted).await == published
     })
     .await;
-    let lookups = "SELECT idx_scan FROM pg_stat_user_tables WHERE relname = 'outbox_messages'";
-    let lookups = count(lookups).await / MESSAGES;
-    assert!(lookups < 2000, "{lookups} lookups for each message");
+    count(query).await
 }

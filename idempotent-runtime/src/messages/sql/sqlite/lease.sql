@@ -10,15 +10,15 @@ WITH RECURSIVE without_key AS MATERIALIZED (
 -- To read a column that follows the body, SQLite walks through the whole body. So if the oldest body
 -- is large, only about 1 MiB of messages are read for their keys.
 sample AS MATERIALIZED (
-    SELECT min($11, 1 + 1048576 / (1 + coalesce((
+    SELECT 1 + 1048576 / (1 + coalesce((
         SELECT length(body) FROM outbox_messages
         WHERE namespace = +$1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
-        ORDER BY due_at, id LIMIT 1), 0))) AS messages),
+        ORDER BY due_at, id LIMIT 1), 0)) AS messages),
 oldest AS MATERIALIZED (
     SELECT ordering_key FROM outbox_messages
     WHERE namespace = +$1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    ORDER BY due_at, id LIMIT (SELECT messages FROM sample)),
+    ORDER BY due_at, id LIMIT (SELECT min($11, messages) FROM sample)),
 -- Messages with the same ordering key are published one after another, so only the first of them is
 -- leased. With `=` instead of `>=`, the planner could search for it along the primary key.
 first_of_key AS MATERIALIZED (
@@ -41,7 +41,7 @@ heads AS (
         ORDER BY ordering_key, id LIMIT 1)),
 -- If the oldest messages share their keys or must wait, other keys fill the batch.
 room AS MATERIALIZED (
-    SELECT CASE WHEN (SELECT count(*) FROM oldest) = (SELECT messages FROM sample)
+    SELECT CASE WHEN (SELECT count(*) FROM oldest) = (SELECT min($11, messages) FROM sample)
         THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END AS messages),
 others AS MATERIALIZED (
     SELECT id, due_at FROM heads
@@ -55,7 +55,7 @@ likely AS MATERIALIZED (
             SELECT ordering_key FROM outbox_messages
             WHERE namespace = +$1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
                 AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
-            ORDER BY due_at DESC, id DESC LIMIT min(16, (SELECT messages FROM sample)))
+            ORDER BY due_at DESC, id DESC LIMIT (SELECT min(16, messages) FROM sample))
         LIMIT CASE WHEN $6 IS NULL AND (SELECT messages FROM room) > 0 THEN -1 ELSE 0 END
     ) AS keys CROSS JOIN outbox_messages
     WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id = (
