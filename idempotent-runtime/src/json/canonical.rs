@@ -324,7 +324,10 @@ impl<'a> Rewriter<'a> {
 
     /// Skips whitespace, and returns the next byte.
     fn peek(&mut self) -> Option<u8> {
-        self.input = self.input.trim_ascii_start();
+        // Most JSON has no whitespace, and one comparison is faster than the search for it.
+        if *self.input.first()? <= b' ' {
+            self.input = self.input.trim_ascii_start();
+        }
         self.input.first().copied()
     }
 
