@@ -83,8 +83,13 @@ async fn measure(pool: &PgPool, table: &str) {
     let count = async { operator.journal_stats().await.expect("counts") };
     print("gauges", table, vec![buffers_of(pool, count).await]);
     let parked = JournalFilter::new().parked(true);
-    let list = async { operator.journals(&parked).await.expect("a list") };
-    print("parked", table, vec![buffers_of(pool, list).await]);
+    // The first list on each connection also reads the catalog.
+    let mut lists = Vec::new();
+    for _ in 0..ROUNDS {
+        let list = async { operator.journals(&parked).await.expect("a list") };
+        lists.push(buffers_of(pool, list).await);
+    }
+    print("parked", table, lists);
 }
 
 fn runtime(store: Arc<dyn Store>, worker_concurrency: usize) -> IdempotencyRuntime {
