@@ -14,7 +14,7 @@ body:
     id: store
     attributes:
       label: Store and versions
-      placeholder: RedisStore on Redis 7.2, idempotent-runtime 0.2.0
+      placeholder: RedisStore on Redis 7.2, idempotent-runtime 0.3.0
     validations:
       required: true
   - type: input

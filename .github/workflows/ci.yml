@@ -119,8 +119,8 @@ jobs:
       - uses: obi1kenobi/cargo-semver-checks-action@v2
         with:
           package: idempotent-runtime
-          # The commit at which 0.1.0 ended.
-          baseline-rev: 62c43fd01b7bcef75c1ac316e2b1e444db2845e5
+          # The commit at which 0.2.0 ended.
+          baseline-rev: 8da8c24a4564e6bf851d8bf35afff31095bec943
           # Otherwise a new 0.x version would permit every break. See CONTRIBUTING.md.
           release-type: minor
 
