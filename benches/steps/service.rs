@@ -18,12 +18,13 @@ use axum::{
 };
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, Settings, Subject, idempotent,
+    BoxError, Caller, IdempotencyRuntime, Settings, Subject, Tx, idempotent,
     store::Store,
     workflow::{CallSafety, Steps, Workflow},
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use sqlx::{Executor as _, Postgres};
 use tokio::{sync::Notify, time::sleep};
 use tower::ServiceExt as _;
 
@@ -38,6 +39,21 @@ async fn no_steps() {}
 #[idempotent(workflow)]
 async fn pay(Path(calls): Path<u32>) -> Payment {
     Payment { calls }
+}
+
+#[idempotent(transaction)]
+async fn start_payments(Path(count): Path<u32>, mut tx: Tx<Postgres>) {
+    for _ in 0..count {
+        tx.start(Payment { calls: 1 });
+    }
+}
+
+#[idempotent(transaction, changes_role)]
+async fn start_payments_as_tenant(Path(count): Path<u32>, mut tx: Tx<Postgres>) {
+    tx.execute("SET LOCAL ROLE tenant").await.expect("a role");
+    for _ in 0..count {
+        tx.start(Payment { calls: 1 });
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -153,6 +169,8 @@ impl Service {
         let app = Router::new()
             .route("/no-steps", post(no_steps))
             .route("/calls/{count}", post(pay))
+            .route("/starts/{count}", post(start_payments))
+            .route("/tenant-starts/{count}", post(start_payments_as_tenant))
             .layer(Extension(runtime.clone()));
         Self {
             app,

@@ -69,7 +69,10 @@ pub mod web_module {}
 pub mod settings {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("transactions.md"))]
+#[cfg_attr(
+    any(not(doctest), all(feature = "postgres", feature = "workflow")),
+    doc = include_str!("transactions.md")
+)]
 pub mod transactions {}
 
 #[doc = include_str!("rustdoc_links.txt")]

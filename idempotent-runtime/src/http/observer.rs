@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use axum::{extract::Request, response::Response};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     key::KeySource,
@@ -14,6 +15,8 @@ use crate::{
 pub(crate) struct RouteObserver {
     route: Arc<OnceLock<GuardedRoute>>,
     stops_request: bool,
+    /// The worker of the route's runtime begins no attempt until this is cancelled.
+    worker_hold: Option<CancellationToken>,
 }
 
 pub(crate) struct GuardedRoute {
@@ -30,15 +33,26 @@ impl RouteObserver {
         }
     }
 
+    #[cfg(feature = "postgres")]
+    pub(crate) fn holding_worker(until: CancellationToken) -> Self {
+        Self {
+            worker_hold: Some(until),
+            ..Self::default()
+        }
+    }
+
     /// Fails with an empty response if the request has an observer that stops it.
     pub(super) fn notify(request: &Request, key_source: KeySource) -> Result<(), Response> {
         let Some(observer) = request.extensions().get::<Self>() else {
             return Ok(());
         };
-        observer.route.get_or_init(|| GuardedRoute {
+        let route = observer.route.get_or_init(|| GuardedRoute {
             runtime: runtime::of(request.extensions()).cloned(),
             key_source,
         });
+        if let (Some(runtime), Some(hold)) = (&route.runtime, &observer.worker_hold) {
+            runtime.hold_worker(hold);
+        }
         if observer.stops_request {
             return Err(Response::default());
         }

@@ -20,3 +20,13 @@ impl Registry {
 
     pub(super) fn stop_worker(&self) {}
 }
+
+impl super::Runtime {
+    #[cfg(feature = "_sql")]
+    pub(crate) fn starter(&self) -> Option<std::sync::Arc<dyn crate::transaction::Starter>> {
+        None
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn hold_worker(&self, _: &tokio_util::sync::CancellationToken) {}
+}

@@ -132,6 +132,16 @@ impl Drop for OutcomeSpan {
     }
 }
 
+/// Returns the current span, unless it is one of this module.
+#[cfg(feature = "workflow")]
+pub(crate) fn application_span() -> Span {
+    let current = Span::current();
+    match current.metadata() {
+        Some(metadata) if metadata.target() == module_path!() => Span::none(),
+        _ => current,
+    }
+}
+
 /// Records how long a request has waited for another request with its key.
 pub(crate) fn record_wait(request: &Span, wait: Duration) {
     request.record("idempotency.wait_ms", clock::to_millis(wait));

@@ -97,8 +97,6 @@ pub(crate) struct AttemptFailure {
     pub(crate) kind: FailureKind,
     /// For the log and for operators.
     pub(crate) message: String,
-    /// What the developer can do about it. Only the log has this.
-    pub(super) advice: Option<&'static str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,7 +114,6 @@ impl AttemptFailure {
         Self {
             kind,
             message: message.into(),
-            advice: None,
         }
     }
 

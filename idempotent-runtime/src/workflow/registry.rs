@@ -2,6 +2,7 @@
 
 use std::{
     any::{TypeId, type_name},
+    collections::HashSet,
     panic::catch_unwind,
     sync::Arc,
 };
@@ -38,6 +39,8 @@ pub(crate) struct Registry {
     /// The connections of the pool that the worker may use for transaction steps.
     #[cfg(feature = "_sql")]
     pub(super) worker_connections: std::sync::OnceLock<tokio::sync::Semaphore>,
+    /// The worker begins no attempt until this is cancelled. Only `assert_atomic` sets it.
+    pub(crate) worker_hold: Mutex<Option<CancellationToken>>,
     /// Only a crash test has one.
     pub(crate) observer: Option<Observer>,
 }
@@ -50,6 +53,8 @@ pub(super) struct Registered {
     pub(super) started: DueKeys,
     /// Separate from `started`, so that a paid order does not wait behind the backlog of a job.
     pub(super) woken: DueKeys,
+    /// The calls for which the log has said how to end them.
+    pub(super) advised_steps: Mutex<HashSet<String>>,
 }
 
 /// Journals that this process has made due.
@@ -143,6 +148,7 @@ impl Registry {
             runner: Box::new(WithState::<W>(state)),
             started: DueKeys::new(),
             woken: DueKeys::new(),
+            advised_steps: Mutex::default(),
         });
     }
 
@@ -152,12 +158,20 @@ impl Registry {
 
     /// Fails with the reason and its cure if this runtime cannot run a `W`.
     pub(crate) fn require<W: Workflow>(&self) -> Result<(), String> {
-        match self.find(W::NAME) {
-            Some(found) if found.type_id == TypeId::of::<W>() => Ok(()),
+        self.require_type(W::NAME, TypeId::of::<W>(), type_name::<W>())
+    }
+
+    pub(super) fn require_type(
+        &self,
+        name: &str,
+        type_id: TypeId,
+        type_name: &str,
+    ) -> Result<(), String> {
+        match self.find(name) {
+            Some(found) if found.type_id == type_id => Ok(()),
             _ => Err(format!(
-                "the workflow is not registered: add `.workflow::<{}>(state)` to the builder of \
-                 the runtime",
-                type_name::<W>()
+                "the workflow is not registered: add `.workflow::<{type_name}>(state)` to the \
+                 builder of the runtime"
             )),
         }
     }
@@ -184,7 +198,7 @@ impl Registry {
     }
 
     /// Fails with the reason and its cure if this replica cannot continue the workflow.
-    pub(super) fn check(&self, stored: &StoredWorkflow) -> Result<(), String> {
+    pub(super) fn check(&self, stored: &StoredWorkflow) -> Result<&Registered, String> {
         let Some(workflow) = self.find(&stored.name) else {
             return Err(
                 "this version of the service does not run its workflow: keep the registration \
@@ -200,7 +214,8 @@ impl Registry {
                     "this version of the service cannot read its input, because of {reason}: keep \
                      running a version that can"
                 )
-            })
+            })?;
+        Ok(workflow)
     }
 
     /// Returns an error message for each name that is malformed or used twice.

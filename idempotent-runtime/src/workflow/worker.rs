@@ -24,7 +24,7 @@ use crate::{
     engine::{Engine, Policy, Request, try_admit},
     journal::Journal,
     key::{Scope, StorageKey},
-    store::{self, AgeRange, Entry, ListPosition, Scan, ScanSchedule, journals_of},
+    store::{self, AgeRange, Entry, JournalEntry, ListPosition, Scan, ScanSchedule, journals_of},
     telemetry::{background::BackgroundTask, metrics, spans::OutcomeSpan},
 };
 
@@ -169,13 +169,17 @@ impl Worker {
         key: StorageKey,
         began_at: Arc<OnceLock<UnixMillis>>,
     ) {
+        let hold = self.registry.worker_hold.lock().clone();
+        if let Some(hold) = hold {
+            hold.cancelled().await;
+        }
         let slot = Arc::clone(&lane.slots).acquire_owned().await;
         let workflow = lane.workflow;
         let worker = Arc::clone(self);
         drop(self.engine.uncounted_runs.spawn(async move {
             let consequence =
                 format!("the worker cannot take over the due journal {key} of `{workflow}`");
-            let attempt = worker.attempt(workflow, key, &began_at);
+            let attempt = worker.attempt(key, &began_at);
             worker.takeovers.attempt(&consequence, attempt).await;
             drop(slot);
         }));
@@ -184,7 +188,6 @@ impl Worker {
     /// Fails if the journal cannot be read or taken over. The attempt reports its own failures.
     async fn attempt(
         &self,
-        workflow: &'static str,
         key: StorageKey,
         began_at: &OnceLock<UnixMillis>,
     ) -> Result<(), BoxError> {
@@ -192,24 +195,7 @@ impl Worker {
             return Ok(());
         };
         began_at.get_or_init(|| stored.read_at);
-        let journal = Journal::read(&stored)?;
-        // The list may be old.
-        let is_due = journal.is_due();
-        let stored_workflow = journal.content.workflow.filter(|_| is_due);
-        let Some(stored_workflow) =
-            stored_workflow.filter(|_| !self.registry.shutdown.is_cancelled())
-        else {
-            return Ok(());
-        };
-        self.registry.check(&stored_workflow)?;
-        let mut policy = Attempt::policy(&self.engine.settings, workflow);
-        // A step may need the longer `lease` of the handler.
-        policy.lease = policy
-            .lease
-            .max(clock::from_millis(stored_workflow.lease_ms));
-        let stored = Entry::Journal(stored);
-        continue_journal(&self.engine, &self.registry, key, stored, policy).await?;
-        Ok(())
+        attempt_if_due(&self.engine, &self.registry, key, stored).await
     }
 
     /// A replica without a worker also reports this, so that an alert notices if none has one.
@@ -241,6 +227,28 @@ impl Worker {
     }
 }
 
+/// Runs one attempt if the `stored` journal is still due.
+pub(crate) async fn attempt_if_due(
+    engine: &Arc<Engine>,
+    registry: &Arc<Registry>,
+    key: StorageKey,
+    stored: Box<JournalEntry>,
+) -> Result<(), BoxError> {
+    let journal = Journal::read(&stored)?;
+    let is_due = journal.is_due() && !registry.shutdown.is_cancelled();
+    let Some(stored_workflow) = journal.content.workflow.filter(|_| is_due) else {
+        return Ok(());
+    };
+    let workflow = registry.check(&stored_workflow)?.name;
+    let mut policy = Attempt::policy(&engine.settings, workflow);
+    // A step may need the longer `lease` of the handler.
+    policy.lease = policy
+        .lease
+        .max(clock::from_millis(stored_workflow.lease_ms));
+    continue_journal(engine, registry, key, Entry::Journal(stored), policy).await?;
+    Ok(())
+}
+
 /// Takes over the journal that was `stored` under `key`, and runs one attempt. Returns the failure
 /// of this attempt, if it has begun and failed. An error means that the store has failed before.
 pub(crate) async fn continue_journal(
@@ -267,8 +275,10 @@ pub(crate) async fn continue_journal(
         return Ok(None);
     };
     let (workflow, reference) = (policy.handler, attempt.reference());
-    if draft.journal.follows_failure() {
-        tracing::info!(%key, workflow, reference, "the worker continues a workflow");
+    let stored = draft.journal.content.workflow.as_ref();
+    // A failed attempt has logged its own line, but a lost one could not.
+    if stored.is_some_and(|stored| stored.lost_attempts > 0) {
+        tracing::info!(%key, workflow, reference, "the worker continues a workflow after a lost attempt");
     } else {
         tracing::debug!(%key, workflow, reference, "the worker continues a workflow");
     }

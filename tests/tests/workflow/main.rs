@@ -10,5 +10,6 @@
 mod steps;
 mod worker;
 mod waiting;
+mod in_transaction;
 
 use idempotent_tests::each_store;

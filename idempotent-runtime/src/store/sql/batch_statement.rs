@@ -13,7 +13,7 @@ use crate::{
     clock,
     database::{SqlDatabase, Statement, Value, millis, statement},
     key::StorageKey,
-    store::{Entry, EntryVersion},
+    store::{Entry, EntryVersion, StoreError},
 };
 
 const BATCH: Statement = statement!("batch.sql");
@@ -21,7 +21,18 @@ const READ_BATCH: Statement = Statement {
     postgres: include_str!("postgres/read_batch.sql"),
     ..BATCH
 };
+/// Fails if the handler has ended its transaction, because the journals would be committed at once.
+const INSERT_JOURNALS: Statement = Statement {
+    postgres: concat!(
+        include_str!("postgres/insert_journals.sql"),
+        include_str!("../../database/postgres/check_open.sql"),
+    ),
+    // The caller has checked the transaction.
+    ..BATCH
+};
 
+/// A transaction inserts its new journals in statements of about this size.
+const MAX_INSERT_BYTES: usize = 8 << 20;
 /// A larger record or journal is written alone, so that it delays no other write.
 const MAX_WRITTEN_BYTES: usize = 16 << 10;
 /// The stored entries that a batch returns share this size equally.
@@ -94,6 +105,15 @@ impl BatchCommand {
         if entry.size() > MAX_WRITTEN_BYTES {
             return None;
         }
+        Self::encode(key, condition, entry, lifetime).ok()
+    }
+
+    fn encode(
+        key: &StorageKey,
+        condition: Condition,
+        entry: &Entry,
+        lifetime: Duration,
+    ) -> serde_json::Result<Self> {
         let row = NewRow::of(entry);
         let expected = match (condition, entry) {
             (Condition::Stored(version), _) => Some(version),
@@ -127,8 +147,8 @@ impl BatchCommand {
                 }
             }),
         };
-        Some(Self {
-            json: serde_json::to_string(&write).ok()?,
+        Ok(Self {
+            json: serde_json::to_string(&write)?,
             is_read: false,
         })
     }
@@ -155,8 +175,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             ..=1 => usize::MAX,
             count => MAX_FOUND_BYTES / count.min(reads + WRITES_PER_PRIORITY),
         };
-        let items: Vec<_> = commands.iter().map(|command| &*command.json).collect();
-        let json = format!("[{}]", items.join(","));
+        let json = json_array(commands);
         let values = [
             Value::Text(self.namespace.as_str()),
             Value::Text(&json),
@@ -166,4 +185,37 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let statement = if is_read { READ_BATCH } else { BATCH };
         DB::fetch(connection, &self.sql(statement), &values).await
     }
+
+    /// Adds open journals whose keys are random, at the end of a handler's transaction.
+    pub(in crate::store) async fn insert_journals(
+        &self,
+        transaction: &mut DB::Connection,
+        journals: &[(StorageKey, Entry)],
+    ) -> Result<(), StoreError> {
+        let not_written =
+            || StoreError::rolled_back("the journal of a new workflow was not written");
+        let mut journals = journals.iter().peekable();
+        while journals.peek().is_some() {
+            let (mut commands, mut size) = (Vec::new(), 0);
+            while let Some((key, journal)) = journals.next_if(|_| size < MAX_INSERT_BYTES) {
+                let command =
+                    BatchCommand::encode(key, Condition::FreeOrOwnClaim, journal, Duration::MAX);
+                let command = command.map_err(|error| not_written().with_source(error))?;
+                size += command.size();
+                commands.push(command);
+            }
+            let json = json_array(&commands);
+            let values = [Value::Text(self.namespace.as_str()), Value::Text(&json)];
+            let written = DB::execute(transaction, &self.sql(INSERT_JOURNALS), &values).await?;
+            if written < commands.len() as u64 {
+                return Err(not_written());
+            }
+        }
+        Ok(())
+    }
+}
+
+fn json_array(commands: &[BatchCommand]) -> String {
+    let items: Vec<_> = commands.iter().map(|command| &*command.json).collect();
+    format!("[{}]", items.join(","))
 }

@@ -36,7 +36,9 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 /// options for a workflow that waits or has no request.
 ///
 /// Let `set_up` return a [`MemoryStore`](crate::MemoryStore). If the workflow has transaction
-/// steps, return a store in a new database instead, such as an SQLite file.
+/// steps, return a store in a new database instead, such as an SQLite file. A workflow that such a
+/// step starts is stored, but does not run. Only a test with your real runtime, as with
+/// [`finish_workflows`](super::finish_workflows), shows that you have registered that workflow.
 ///
 /// ```
 /// use idempotent_runtime::{

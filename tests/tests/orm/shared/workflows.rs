@@ -7,6 +7,7 @@ use idempotent_runtime::{
     BoxError, Caller, IdempotencyRuntime, Settings, Tx, idempotent,
     messages::Outbox,
     store::SqlStore,
+    testing::finish_workflows,
     workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
@@ -157,4 +158,22 @@ async fn serve_until_killed() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     is_listening(listener.local_addr().unwrap());
     axum::serve(listener, app).await.unwrap();
+}
+
+#[idempotent(transaction)]
+async fn order_tea(mut tx: Tx<Db>, item: String) {
+    insert(&tx.sea_orm(), "first tea").await.unwrap();
+    tx.start(Breakfast { item });
+}
+
+#[tokio::test]
+async fn a_workflow_starts_with_the_models_of_its_transaction() {
+    let shop = Shop::new().await;
+    let (_, runtime) = replica(&shop.url, Settings::default(), None).await;
+    let app = Router::new().route("/", post(order_tea));
+    let app = app.layer(Extension(runtime.clone()));
+    request(&app, "milk").await.assert_fresh(200);
+    finish_workflows(&runtime).await;
+    shop.assert_committed(&["first tea", "tea", "milk"], 1)
+        .await;
 }

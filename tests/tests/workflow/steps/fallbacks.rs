@@ -68,43 +68,16 @@ pub(crate) async fn a_retry_does_not_ship_on_a_refunded_charge(shop: Shop) {
     assert_eq!(shop.provider.all_effects(), "charge 5, refund 5");
 }
 
-pub(crate) async fn only_the_warning_of_a_failed_call_says_how_to_end_it(shop: Shop) {
-    let (log, _guard) = Log::begin();
-    let replica = shop.replica_with(async |attempt| {
-        let read = async || Err::<(), _>("no price");
-        attempt.steps.value("price", &(), read).await?;
-        Ok(201)
-    });
-    assert_eq!(replica.pay("a").await, "502 workflow-failed");
-    assert_eq!(log.with("or_result"), [""; 0]);
-
-    let replica = shop.replica_with(charge_and_ship);
-    replica.fail_at("charge", "b", Plan::ServerError).await;
-    let [warning] = log.with("WARN an attempt").split_off(1).try_into().unwrap();
-    for part in [
-        "`no_effect_if`",
-        "`or_result`",
-        "prove that nothing",
-        "refund",
-    ] {
-        assert!(warning.contains(part), "{warning}");
-    }
-}
-
-pub(crate) async fn the_warning_after_a_try_in_doubt_asks_for_a_lookup_or_a_decision(shop: Shop) {
+pub(crate) async fn conditions_may_come_in_any_order_and_the_first_match_applies(shop: Shop) {
     let replica = shop.replica_with(async |mut attempt| {
         let charge = attempt.call("charge").no_effect_if(is_refused);
-        charge.or_result(None).await?;
-        Ok(201)
+        let charge = charge.no_effect_if(|_| true).or_result(None);
+        Ok(if charge.await?.is_some() { 201 } else { 402 })
     });
-    replica.fail_at("charge", "a", Plan::ServerError).await;
-    let (log, _guard) = Log::begin();
     replica.fail_at("charge", "a", Plan::RefuseConnection).await;
-    let [warning] = log.with("WARN an attempt").try_into().unwrap();
-    assert!(!warning.contains("or_result"), "{warning}");
-    for part in ["earlier try", "operator", "looks the effect up", "refund"] {
-        assert!(warning.contains(part), "{warning}");
-    }
+    assert_eq!(replica.steps().await, "");
+    shop.provider.next("charge", Plan::ServerError);
+    assert_eq!(replica.pay("a").await, "402");
 }
 
 pub(crate) async fn no_other_step_starts_after_an_error(shop: Shop) {

@@ -18,6 +18,7 @@ mod upgrade;
 mod visibility;
 mod alerts;
 mod metrics;
+mod log;
 mod interference;
 
 use idempotent_tests::stores;
