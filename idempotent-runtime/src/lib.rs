@@ -61,6 +61,7 @@
 //! | your handler | write | what it gives you |
 //! |---|---|---|
 //! | writes to your database | `#[idempotent(transaction, required)]` | [The write and the response commit together][Database write], so not even a crash repeats the write. |
+//! | writes, and then sends a mail or calls a partner | `#[idempotent(transaction, required)]` and `tx.start(..)` | [The work starts if, and only if, the write commits][Work after the commit], and any replica finishes it. |
 //! | receives a webhook | `#[idempotent(transaction, key = event.id, subject = "webhook:bank")]` | [The event's id is the key][Webhook], because the sender sends no `Idempotency-Key`. |
 //! | calls a payment provider | `#[idempotent(workflow)]` | [Any replica finishes the payment][Payout] after a crash, and pays once. |
 //! | does something else | `#[idempotent]` | [Retries get the first response][Guarantees], but a crash can repeat the effect. |
@@ -143,6 +144,7 @@
 //! [Stall]: guide::guarantees#a-stall-of-the-store
 //! [Transactions]: guide::transactions
 //! [Webhook]: guide::production#receive-a-webhook
+//! [Work after the commit]: guide::transactions#work-after-the-commit
 //! [Writing a client]: guide::clients
 
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -63,7 +63,8 @@ impl<DB: Database> Tx<DB> {
     /// let (tx, receiver) = Tx::lend(transaction);
     /// let response = create_order(tx.into()).into_inner().await;
     /// assert_eq!(response, Ok(StatusCode::CREATED));
-    /// assert_eq!(receiver.started::<SendReceipt>(), [SendReceipt { order: 1 }]);
+    /// let receipts = receiver.started::<SendReceipt>();
+    /// assert_eq!(receipts, [SendReceipt { order: 1 }]);
     /// # Ok(())
     /// # }
     /// ```
