@@ -42,12 +42,35 @@ impl IdempotencyRuntime {
     ///   `install` too if you use [`global`](Self::global), or if handlers get requests that do not
     ///   come through this server.
     ///
-    /// To put a service around the router, such as `NormalizePath`, pass
-    /// `Router::new().fallback_service(service)`. For another server or a second port, use
+    /// Call this once for a runtime, and await it to its end. Do not put it into a `select!`, which
+    /// drops it when another branch ends. For another server or a second port, use
     /// [`serve`](Self::serve). [The guide](crate::guide::shutdown) describes the shutdown.
     ///
-    /// Call this once for a runtime, and await it to its end. Do not put it into a `select!`, which
-    /// drops it when another branch ends.
+    /// # A service around the router
+    ///
+    /// If a `service` such as `NormalizePath` wraps your router, make it the fallback of an outer
+    /// router. That router saves the path from before the rewrite as `OriginalUri`, which the library
+    /// would use to identify the request. Remove this extension, or a retry of a request that
+    /// `axum::serve` has answered gets a 422, or runs again if you use `keys_per_path`:
+    ///
+    /// ```
+    /// use axum::{
+    ///     Router,
+    ///     extract::{OriginalUri, Request},
+    ///     middleware::map_request,
+    /// };
+    ///
+    /// async fn remove_original_uri(mut request: Request) -> Request {
+    ///     request.extensions_mut().remove::<OriginalUri>();
+    ///     request
+    /// }
+    ///
+    /// # let service = Router::new();
+    /// let app: Router = Router::new()
+    ///     .fallback_service(service)
+    ///     .layer(map_request(remove_original_uri));
+    /// # drop(app);
+    /// ```
     ///
     /// # Errors
     ///
@@ -112,8 +135,9 @@ impl<L> ServeRouter<L> {
     }
 
     /// Keeps serving as usual for this time after the signal, so that a load balancer can stop
-    /// sending requests first. This time counts towards the [limit](Self::shutdown_limit).
-    /// Default: zero.
+    /// sending requests first. If the balancer polls a readiness check, let that check ask
+    /// [`is_shutting_down`](IdempotencyRuntime::is_shutting_down). This time counts towards the
+    /// [limit](Self::shutdown_limit). Default: zero.
     pub fn shutdown_delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
@@ -137,8 +161,10 @@ where
             Some(signal) => signal,
             None => default_signal()?,
         };
+        let shutdown_notice = self.runtime.inner.shutdown_notice.clone();
         let signal = async move {
             signal.await;
+            shutdown_notice.cancel();
             // Even a sleep of zero yields. The `serve` of a second runtime around this server would
             // then reach its limit first, and lose this server's error.
             if !delay.is_zero() {

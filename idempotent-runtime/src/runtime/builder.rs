@@ -286,6 +286,7 @@ impl RuntimeBuilder {
                 workflows,
                 warnings: Warnings::default(),
                 shutdown: CancellationToken::new(),
+                shutdown_notice: CancellationToken::new(),
             }),
         }
     }

@@ -23,10 +23,13 @@ const WRITE_METHODS: [&str; 4] = ["POST", "PUT", "PATCH", "DELETE"];
 /// authentication and all extractors but the last, so give it [credentials](AssertRoutesProtected::header).
 /// If a handler takes a `Tx`, the router also needs its runtime.
 ///
-/// The check sees only the routes in the document, so build the router and the document together,
-/// with `routes!` of `utoipa-axum` or `api_route` of aide. It does not show that the caller is known
-/// or that the response is stored: [`assert_idempotent`](super::assert_idempotent) checks that for
-/// one route.
+/// **A route that is missing from the document is not checked,** and a webhook often is. So build the
+/// router and the document together, with `routes!` of `utoipa-axum` or `api_route` of aide.
+///
+/// The check does not show that the caller is known or that the response is stored:
+/// [`assert_idempotent`](super::assert_idempotent) checks that for one route. It also passes for a
+/// webhook whose attribute lacks the [`key` option](crate::guide::recipes#webhooks), although each
+/// delivery then runs the handler.
 ///
 /// ```
 /// use axum::{Router, routing::post};
@@ -133,7 +136,9 @@ impl AssertRoutesProtected {
         }
         Err(format!(
             "these requests have reached no protected handler:\n{}Add `#[idempotent]` to each \
-             handler, or pass its route to `except`. If a handler has the attribute, its request \
+             handler, or pass its route to `except`. A webhook gets no `Idempotency-Key`, so it \
+             needs `#[idempotent(key = event.id, subject = \"webhook:sender\")]`, with an \
+             extractor that verifies the signature. If a handler has the attribute, its request \
              was rejected earlier: add credentials with `header` or a valid parameter with \
              `path_value`, and add `.layer(Extension(runtime))` to the router",
             unprotected.concat()

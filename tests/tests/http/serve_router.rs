@@ -4,19 +4,20 @@ use std::{future::pending, net::SocketAddr, sync::atomic::Ordering::SeqCst, time
 
 use axum::{
     Extension, Router,
-    extract::{ConnectInfo, Request, State},
+    extract::{ConnectInfo, OriginalUri, Request, State},
     http::StatusCode,
     middleware::map_request,
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, FinishRequestLayer, IdempotencyLayer, IdempotencyRuntime, Settings, idempotent,
+    Caller, FinishRequestLayer, IdempotencyLayer, IdempotencyRuntime, MemoryStore, Settings,
+    idempotent, protocol::Protocol,
 };
 use idempotent_tests::{
     http::{
         InMemory,
         Outcome::{Fresh, Replayed},
-        Runs, until,
+        Runs, keyed, until,
     },
     log::Log,
 };
@@ -25,7 +26,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, UnixListener, UnixStream},
 };
-use tower::{Layer as _, layer::layer_fn};
+use tower::{Layer as _, ServiceExt as _, layer::layer_fn};
 use tower_http::timeout::TimeoutLayer;
 
 use crate::served::{Account, Served, disconnect, outcome};
@@ -143,14 +144,40 @@ async fn each_kind_of_route_gets_the_runtime() {
 }
 
 #[tokio::test]
-async fn a_service_around_the_router_can_change_the_path() {
-    let to_root = map_request(async |mut request: Request| {
-        *request.uri_mut() = "/".parse().unwrap();
+async fn a_service_around_the_router_replays_what_it_has_answered_with_axum_serve() {
+    async fn trim_trailing_slash(mut request: Request) -> Request {
+        *request.uri_mut() = request.uri().path().trim_end_matches('/').parse().unwrap();
         request
-    });
-    let server = serve(Router::new().fallback_service(to_root.layer(orders()))).await;
-    assert_eq!(server.send("/other", "k").await, Fresh(200));
-    assert_eq!(server.send("/other", "k").await, Replayed(200));
+    }
+
+    async fn remove_original_uri(mut request: Request) -> Request {
+        request.extensions_mut().remove::<OriginalUri>();
+        request
+    }
+
+    let mut retries = Vec::new();
+    for protocol in [Protocol::default(), Protocol::default().keys_per_path(true)] {
+        let builder = IdempotencyRuntime::builder(Caller::shared()).store(MemoryStore::new());
+        let runtime = builder.protocol(protocol).build().unwrap();
+        let routes = Router::new().route("/shops/{shop}", post(order));
+        let routes = routes.layer(Extension(runtime.clone()));
+        let service = map_request(trim_trailing_slash).layer(routes);
+
+        // `axum::serve` calls the service directly.
+        let mut request = keyed("/shops/7/", "k", "");
+        request.headers_mut().remove("content-type");
+        assert_eq!(
+            service.clone().oneshot(request).await.unwrap().status(),
+            200
+        );
+
+        let app = Router::new()
+            .fallback_service(service)
+            .layer(map_request(remove_original_uri));
+        let server = Served::start(&runtime, app).await;
+        retries.push(server.send("/shops/7/", "k").await);
+    }
+    assert_eq!(retries, [Replayed(200), Replayed(200)]);
 }
 
 #[tokio::test]

@@ -90,6 +90,42 @@ async fn new_connections_and_keys_are_served_until_the_delay_has_ended() {
 }
 
 #[tokio::test]
+async fn the_runtime_reports_its_shutdown_during_the_delay() {
+    let (account, runtime) = (Account::new(), InMemory::shared().runtime);
+    account.gate.close();
+    let delay = 3600 * SECOND;
+    let server = Served::start_with(&runtime, account.app(), |server| {
+        server.shutdown_delay(delay).shutdown_limit(2 * delay)
+    })
+    .await;
+    assert_eq!(server.send("/", "before").await, Fresh(201));
+    assert!(!runtime.is_shutting_down());
+
+    pause();
+    server.signal.notify_one();
+    sleep(Duration::from_millis(1)).await;
+    resume();
+    assert!(runtime.is_shutting_down());
+    // Only the handler knows that the first request has spent the balance.
+    assert_eq!(server.send("/", "after").await, Fresh(402));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_runtime_reports_the_shutdown_of_another_server() {
+    let runtime = InMemory::shared().runtime;
+    let server = async {
+        sleep(SECOND).await;
+        assert!(!runtime.is_shutting_down());
+        sleep(2 * SECOND).await;
+        assert!(runtime.is_shutting_down());
+        Ok::<_, Infallible>(())
+    };
+    let signal = sleep(2 * SECOND);
+    runtime.serve(server, signal, 25 * SECOND).await.unwrap();
+    assert!(runtime.is_shutting_down());
+}
+
+#[tokio::test]
 async fn a_delay_that_takes_the_whole_limit_is_an_error() {
     let runtime = InMemory::shared().runtime;
     let server = Served::start_with(&runtime, Router::new(), |server| {

@@ -49,6 +49,13 @@ async fn a_forgotten_route_is_found_even_if_the_document_has_its_header() {
     assert_eq!(found, ["- `PATCH /orders/{id}` got 200 OK"]);
 }
 
+/// The bare attribute would pass the check, and run the handler for each delivery.
+#[tokio::test]
+async fn the_advice_names_the_key_that_a_webhook_needs() {
+    let message = failure(check(routes().routes(routes!(forgotten)))).await;
+    assert!(message.contains("key = event.id"), "{message}");
+}
+
 #[tokio::test]
 async fn no_protected_handler_and_no_exception_runs() {
     let runs = Runs::default();
