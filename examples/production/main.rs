@@ -1,15 +1,21 @@
-//! A service on PostgreSQL, as it runs in production. Customers create orders and ask for payouts,
-//! a bank reports deposits, and operators look up requests at `/admin`. The guide's page "A service
-//! in production" explains this program, and `examples/README.md` has the commands.
+//! A service on PostgreSQL, as it runs in production. Customers create orders, get receipts and ask
+//! for payouts, a bank reports deposits, and operators look up requests at `/admin`. The guide's
+//! page "A service in production" explains this program, and `examples/README.md` has the commands.
 
 #![expect(clippy::print_stdout, reason = "prints its address, and new passwords")]
 
 #[cfg(test)]
+mod payout_tests;
+#[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod fake;
 mod orders;
+mod receipt;
 mod webhook;
 mod payout;
 mod bank;
+mod provider;
 mod balance;
 mod login;
 mod database;
@@ -28,12 +34,11 @@ use sqlx::{PgPool, postgres::PgPoolOptions};
 use standardwebhooks::Webhook;
 use tokio::net::TcpListener;
 
-use crate::{bank::Bank, payout::Payout};
+use crate::{
+    bank::Bank, payout::Payout, provider::Provider, receipt::SendReceipt, webhook::Endpoint,
+};
 
-/// All replicas and all versions of the service must use the same namespace.
-const NAMESPACE: &str = "shop";
-
-/// The load balancer needs this time to stop sending requests.
+/// The load balancer needs this time to stop sending requests. Measure how long yours takes.
 const SHUTDOWN_DELAY: Duration = Duration::from_secs(5);
 
 /// A shop on PostgreSQL. Each command needs the environment variable `DATABASE_URL`.
@@ -47,8 +52,8 @@ enum Command {
         #[arg(value_parser = ["customer", "reader", "decider"])]
         role: String,
     },
-    /// Serves requests until SIGTERM. Needs the environment variables `LISTEN`, `BANK_URL`,
-    /// `BANK_TOKEN` and `WEBHOOK_SECRET`.
+    /// Serves requests until SIGTERM. Needs the environment variables `LISTEN`, `NAMESPACE`,
+    /// `BANK_URL`, `BANK_TOKEN`, `MAIL_URL`, `MAIL_TOKEN` and `WEBHOOK_SECRET`.
     Serve,
 }
 
@@ -75,25 +80,37 @@ async fn main() -> Result<(), BoxError> {
 }
 
 async fn serve(pool: PgPool) -> Result<(), BoxError> {
-    let bank = Bank::new(parsed("BANK_URL", str::parse)?, variable("BANK_TOKEN")?)?;
+    let namespace = variable("NAMESPACE")?;
+    let bank = Provider::new(parsed("BANK_URL", str::parse)?, variable("BANK_TOKEN")?)?;
+    let mailer = Provider::new(parsed("MAIL_URL", str::parse)?, variable("MAIL_TOKEN")?)?;
     let secret = parsed("WEBHOOK_SECRET", Webhook::new)?;
     let listener = TcpListener::bind(variable("LISTEN")?).await?;
-    let runtime = runtime(&pool, bank).await?;
+    let runtime = runtime(&pool, &namespace, Bank(bank), mailer).await?;
 
     println!("Listening on http://{}", listener.local_addr()?);
-    let app = router(pool, runtime.clone(), secret);
+    let app = router(pool, runtime.clone(), Endpoint { secret, namespace });
     let server = runtime.serve_router(listener, app);
     Ok(server.shutdown_delay(SHUTDOWN_DELAY).await?)
 }
 
-async fn runtime(pool: &PgPool, bank: Bank) -> Result<IdempotencyRuntime, BoxError> {
+async fn runtime(
+    pool: &PgPool,
+    namespace: &str,
+    bank: Bank,
+    mailer: Provider,
+) -> Result<IdempotencyRuntime, BoxError> {
     // This fails if the migrations are missing.
-    let store = PostgresStore::new(pool.clone(), NAMESPACE).await?;
-    let builder = IdempotencyRuntime::builder(Caller::subject()).store(store);
-    Ok(builder.workflow::<Payout>(bank).build()?)
+    let store = PostgresStore::new(pool.clone(), namespace).await?;
+    database::check_namespace(pool, namespace).await?;
+    let runtime = IdempotencyRuntime::builder(Caller::subject())
+        .store(store)
+        .workflow::<SendReceipt>(mailer)
+        .workflow::<Payout>(bank)
+        .build()?;
+    Ok(runtime)
 }
 
-fn router(pool: PgPool, runtime: IdempotencyRuntime, secret: Webhook) -> Router {
+fn router(pool: PgPool, runtime: IdempotencyRuntime, endpoint: Endpoint) -> Router {
     let accounts = pool.clone();
     let admin = Admin::new(runtime.clone(), move |request| {
         login::operator(accounts.clone(), request)
@@ -102,7 +119,8 @@ fn router(pool: PgPool, runtime: IdempotencyRuntime, secret: Webhook) -> Router 
         .route("/orders", post(orders::create))
         .route("/orders/{id}", get(orders::show))
         .route("/payouts", post(payout::create))
-        .route("/webhook", post(webhook::receive).with_state(secret))
+        .route("/payouts/{key}", get(payout::show))
+        .route("/webhook", post(webhook::receive).with_state(endpoint))
         .route("/ready", get(ready).with_state(runtime))
         .nest_service("/admin", admin.into_router())
         .with_state(pool)
@@ -111,7 +129,7 @@ fn router(pool: PgPool, runtime: IdempotencyRuntime, secret: Webhook) -> Router 
 /// The readiness check. It may depend on the store only because every route needs this database.
 /// Do not use it for liveness: a restart does not repair the database.
 async fn ready(State(runtime): State<IdempotencyRuntime>) -> StatusCode {
-    if runtime.health().await.is_guarded() {
+    if !runtime.is_shutting_down() && runtime.health().await.is_guarded() {
         StatusCode::OK
     } else {
         StatusCode::SERVICE_UNAVAILABLE

@@ -1,4 +1,4 @@
-//! Creates an order in a transaction, and shows it to its customer.
+//! Creates an order and starts its receipt in one transaction, and shows the order to its customer.
 
 use axum::{
     Json,
@@ -9,7 +9,7 @@ use idempotent_runtime::{Tx, idempotent};
 use serde::{Deserialize, Serialize};
 use sqlx::{PgPool, Postgres};
 
-use crate::{database::query_failed, login::Customer};
+use crate::{database::query_failed, login::Customer, receipt::SendReceipt};
 
 #[derive(Deserialize)]
 pub(crate) struct NewOrder {
@@ -44,6 +44,10 @@ pub(crate) async fn create(
     .await
     .map_err(query_failed)?;
     let (id, cents) = row.ok_or(StatusCode::NOT_FOUND)?;
+    tx.start(SendReceipt {
+        customer: customer.id,
+        order: id,
+    });
     Ok((StatusCode::CREATED, Json(Order { id, cents })))
 }
 

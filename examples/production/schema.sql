@@ -26,9 +26,28 @@ CREATE TABLE IF NOT EXISTS balances (
     cents BIGINT NOT NULL CHECK (cents >= 0)
 );
 
--- The events of the bank that were credited.
+-- The bank's ids of the deposits that were credited.
 CREATE TABLE IF NOT EXISTS deposits (
-    event TEXT PRIMARY KEY
+    id TEXT PRIMARY KEY
+);
+
+CREATE TABLE IF NOT EXISTS payouts (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    customer BIGINT NOT NULL REFERENCES accounts,
+    -- The client's `Idempotency-Key`.
+    key TEXT NOT NULL,
+    cents BIGINT NOT NULL,
+    -- The cents of a pending payout are reserved. 'rejected' means that the balance was too low.
+    state TEXT NOT NULL CHECK (state IN ('pending', 'paid', 'failed', 'rejected')),
+    -- The bank's id.
+    transfer TEXT,
+    UNIQUE (customer, key)
+);
+
+-- The namespace with which the first replica has started.
+CREATE TABLE IF NOT EXISTS installation (
+    is_only_row BOOLEAN PRIMARY KEY DEFAULT true CHECK (is_only_row),
+    namespace TEXT NOT NULL
 );
 
 -- A sample product.

@@ -33,9 +33,12 @@ fn command(database: &PostgresDatabase, args: &[&str]) -> Command {
         .env_clear()
         .env("DATABASE_URL", database.url())
         .env("LISTEN", "127.0.0.1:0")
-        // These tests send no payout.
+        .env("NAMESPACE", "shop")
+        // These tests need neither a payout nor a receipt.
         .env("BANK_URL", format!("http://127.0.0.1:{}/", free_port()))
         .env("BANK_TOKEN", "token")
+        .env("MAIL_URL", format!("http://127.0.0.1:{}/", free_port()))
+        .env("MAIL_TOKEN", "token")
         .env("WEBHOOK_SECRET", "whsec_dGVzdA==\n")
         .kill_on_drop(true);
     command
@@ -99,6 +102,7 @@ async fn the_service_does_not_start_without_a_setting_or_its_migrations() {
     let database = PostgresDatabase::new().await;
     for (name, value, advice) in [
         ("LISTEN", "", "LISTEN"),
+        ("NAMESPACE", "", "NAMESPACE"),
         ("BANK_URL", "bank.example", "BANK_URL"),
         ("WEBHOOK_SECRET", "whsec_", "WEBHOOK_SECRET"),
         ("LISTEN", "127.0.0.1:0", "migrat"),
