@@ -20,15 +20,17 @@ pub(crate) enum Fault {
     Store(StatusCode),
     /// The service acts, but repeats this status for the key.
     StoreAfterEffect(StatusCode),
+    /// The service answers 201, but what it has created has this status instead of "succeeded".
+    Create(&'static str),
     /// The service acts, and the client times out.
     LoseReply,
 }
 
-/// A charge, a shipment or a refund that a search has found.
-pub(crate) struct Found {
+/// A charge, a shipment or a refund.
+#[derive(Clone)]
+pub(crate) struct Object {
     pub(crate) id: String,
-    /// A real provider also lists the charges and refunds that are pending or have failed.
-    pub(crate) has_succeeded: bool,
+    pub(crate) status: &'static str,
 }
 
 #[derive(Clone, Default)]
@@ -39,8 +41,8 @@ struct Books {
     faults: HashMap<String, VecDeque<Fault>>,
     /// The stored status of each key.
     answers: HashMap<String, StatusCode>,
-    /// The key and the id of each charge, shipment and refund.
-    effects: Vec<(String, String)>,
+    /// Each charge, shipment and refund, with its key.
+    effects: Vec<(String, Object)>,
 }
 
 impl Books {
@@ -48,9 +50,9 @@ impl Books {
         self.faults.get_mut(path)?.pop_front()
     }
 
-    fn id_of(&self, key: &str) -> Option<String> {
+    fn object_of(&self, key: &str) -> Option<Object> {
         let effect = self.effects.iter().find(|(known, _)| known == key);
-        effect.map(|(_, id)| id.clone())
+        effect.map(|(_, object)| object.clone())
     }
 }
 
@@ -61,49 +63,51 @@ impl FakeApi {
         self.0.lock().await.faults.insert(path.to_owned(), faults);
     }
 
-    /// A POST with the header `Idempotency-Key`. Returns the status, and the id of what it created.
+    /// A POST with the header `Idempotency-Key`. Returns the status, and what it has created.
     pub(crate) async fn post(
         &self,
         path: &str,
         key: &str,
         body: &Value,
-    ) -> io::Result<(StatusCode, String)> {
+    ) -> io::Result<(StatusCode, Option<Object>)> {
         let mut books = self.0.lock().await;
         let fault = books.next_fault(path);
-        let (status, has_effect) = match fault {
+        let (status, created) = match fault {
             Some(Fault::RefuseConnection) => return Err(io::ErrorKind::ConnectionRefused.into()),
-            Some(Fault::Reject(status)) => return Ok((status, String::new())),
-            Some(Fault::Store(status)) => (status, false),
-            Some(Fault::StoreAfterEffect(status)) => (status, true),
-            Some(Fault::LoseReply) | None => (StatusCode::CREATED, true),
+            Some(Fault::Reject(status)) => return Ok((status, None)),
+            Some(Fault::Store(status)) => (status, None),
+            Some(Fault::StoreAfterEffect(status)) => (status, Some("succeeded")),
+            Some(Fault::Create(created)) => (StatusCode::CREATED, Some(created)),
+            Some(Fault::LoseReply) | None => (StatusCode::CREATED, Some("succeeded")),
         };
-        if has_effect && !books.answers.contains_key(key) {
+        if let Some(status) = created
+            && !books.answers.contains_key(key)
+        {
             let id = format!("{path}/{}", books.effects.len() + 1);
             println!("  service: creates {id} for {body}");
-            books.effects.push((key.to_owned(), id));
+            books.effects.push((key.to_owned(), Object { id, status }));
         }
         let status = *books.answers.entry(key.to_owned()).or_insert(status);
         if matches!(fault, Some(Fault::LoseReply)) {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        Ok((status, books.id_of(key).unwrap_or_default()))
+        Ok((status, books.object_of(key).filter(|_| status.is_success())))
     }
 
     /// Searches for what a request with this key has created. If your provider cannot search
     /// by key, also send the key as a reference in the body, and search for that.
-    pub(crate) async fn find(&self, key: &str) -> io::Result<Option<Found>> {
+    pub(crate) async fn find(&self, key: &str) -> io::Result<Option<Object>> {
         let mut books = self.0.lock().await;
         if books.next_fault("/search").is_some() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        let has_succeeded = books.answers.get(key) != Some(&StatusCode::ACCEPTED);
-        Ok(books.id_of(key).map(|id| Found { id, has_succeeded }))
+        Ok(books.object_of(key))
     }
 
     /// Returns the ids of all effects, in their order.
     #[cfg(test)]
     pub(crate) async fn effects(&self) -> Vec<String> {
         let books = self.0.lock().await;
-        books.effects.iter().map(|(_, id)| id.clone()).collect()
+        books.effects.iter().map(|(_, it)| it.id.clone()).collect()
     }
 }

@@ -69,6 +69,7 @@ async fn main() -> Result<(), BoxError> {
 /// `steps.transaction` needs the store in the same database as your tables.
 async fn open_database() -> Result<SqliteStore, BoxError> {
     // A real payment must survive a restart: use a file (`sqlite://app.db?mode=rwc`) or PostgreSQL.
+    // Read the namespace from your configuration, because the provider's keys are derived from it.
     let store = SqliteStore::connect("sqlite::memory:", "workflow-example").await?;
     sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
     Ok(store)

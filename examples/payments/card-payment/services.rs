@@ -36,6 +36,8 @@ pub(crate) enum Shipment {
 pub(crate) enum CallError {
     #[error("the service has answered {0}")]
     Status(StatusCode),
+    #[error("the service reports the status {0:?}")]
+    NotSucceeded(String),
     #[error("the service has not answered")]
     Network(#[from] io::Error),
 }
@@ -51,6 +53,7 @@ impl CallError {
     pub(crate) fn had_no_effect(&self) -> bool {
         match self {
             Self::Status(status) => matches!(status.as_u16(), 401 | 403 | 429),
+            Self::NotSucceeded(_) => false,
             Self::Network(error) => error.kind() == io::ErrorKind::ConnectionRefused,
         }
     }
@@ -88,20 +91,19 @@ impl Services {
     /// Returns the id of the new charge, shipment or refund. After an error or a crash a call runs
     /// again, and only `key` prevents a second effect.
     async fn create(&self, path: &str, key: &str, body: &Value) -> Result<String, CallError> {
-        let (status, id) = self.api.post(path, key, body).await?;
-        // Not any 2xx: a 202 "pending" is neither a payment nor a refund.
-        if status == StatusCode::CREATED {
-            return Ok(id);
-        }
+        let (status, mut object) = self.api.post(path, key, body).await?;
         // A service may store a 5xx under the key and repeat it, although it has acted. So we look
         // for the effect. Finding nothing is no proof, because the service may still act. Then the
         // call stays in doubt: an alert fires after an hour, and an operator decides.
-        if status.is_server_error()
-            && let Ok(Some(found)) = self.api.find(key).await
-            && found.has_succeeded
-        {
-            return Ok(found.id);
+        if status.is_server_error() {
+            object = self.api.find(key).await.unwrap_or_default();
         }
-        Err(CallError::Status(status))
+        let object = object.ok_or(CallError::Status(status))?;
+        // Even a 201 can say "pending" or "failed". If your provider usually does, add a wait, as
+        // the example `production` does.
+        match object.status {
+            "succeeded" => Ok(object.id),
+            other => Err(CallError::NotSucceeded(other.to_owned())),
+        }
     }
 }

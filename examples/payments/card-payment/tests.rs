@@ -191,9 +191,23 @@ async fn a_read_resolves_a_stored_500_whose_call_has_taken_effect() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_201_that_has_not_succeeded_is_neither_a_charge_nor_a_refund() {
+    for status in ["pending", "failed", "in_review"] {
+        let created = &[Fault::Create(status)];
+        let charge = Sale::start(&[("/charges", created)]).await;
+        let refund = Sale::start(&[("/shipments", &[SOLD_OUT]), ("/refunds", created)]).await;
+        assert_eq!(charge.api.effects().await, CHARGED);
+        for sale in [charge, refund] {
+            let journal = sale.open_journal(JournalFilter::new()).await;
+            let error = journal.workflow.unwrap().last_error.unwrap();
+            assert!(error.contains(status), "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_charge_that_a_search_finds_ships_nothing() {
-    let pending = Fault::StoreAfterEffect(StatusCode::ACCEPTED);
-    let sale = Sale::start(&[("/charges", &[pending, reject(503)])]).await;
+    let sale = Sale::start(&[("/charges", &[Fault::Create("pending"), reject(503)])]).await;
     sleep(HOUR).await;
     assert_eq!(sale.api.effects().await, CHARGED);
     sale.open_journal(JournalFilter::new().stuck_for(HOUR))

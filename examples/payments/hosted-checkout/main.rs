@@ -26,6 +26,8 @@ use crate::{
 
 /// A step has 30 seconds, and can send several requests.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Unlike the timeout above, this one proves that nothing was sent.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -34,6 +36,7 @@ async fn main() -> Result<(), BoxError> {
     // Without redirects, a failed connection proves that nothing was sent.
     let client = Client::builder()
         .redirect(Policy::limited(0))
+        .connect_timeout(CONNECT_TIMEOUT)
         .timeout(HTTP_TIMEOUT)
         .build()?;
     let shop = Shop {
@@ -43,6 +46,7 @@ async fn main() -> Result<(), BoxError> {
             url: env::var("STRIPE_URL").unwrap_or_else(|_| "https://api.stripe.com".to_owned()),
             secret_key: required("STRIPE_SECRET_KEY")?,
             webhook_secret: required("STRIPE_WEBHOOK_SECRET")?,
+            shop_name: required("SHOP_NAME")?,
             success_url: required("SUCCESS_URL")?,
         },
         warehouse: Warehouse {

@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 
 use super::{
     orders::Order,
-    stripe::SHOP_NAME,
     workflow::{Checkout, Shop},
 };
 
@@ -143,7 +142,7 @@ async fn webhook(
     runtime.wake(session).await.map_err(unavailable)?;
 
     // A customer gets a link only after its row is written. But a failover can lose that write.
-    let is_ours = field("/data/object/metadata/shop") == Some(SHOP_NAME);
+    let is_ours = field("/data/object/metadata/shop") == Some(&shop.stripe.shop_name);
     if is_ours && field("/data/object/status") == Some("complete") {
         let has_workflow = shop.orders.has_workflow(session).await;
         if !has_workflow.map_err(unavailable)? {

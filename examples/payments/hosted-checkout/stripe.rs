@@ -20,9 +20,6 @@ use sha2::Sha256;
 /// Without this header, a setting of the account decides the format of the answers.
 const API_VERSION: &str = "2026-12-16.endive";
 
-/// Marks the sessions of this shop. Each application of a Stripe account needs its own name.
-pub(crate) const SHOP_NAME: &str = "hosted-checkout";
-
 /// A debit can take 14 business days. A payment that is processing for longer counts as stuck.
 const MAX_PROCESSING_TIME: Duration = Duration::from_hours(21 * 24);
 
@@ -35,6 +32,8 @@ pub(crate) struct Stripe {
     pub(crate) url: String,
     pub(crate) secret_key: String,
     pub(crate) webhook_secret: String,
+    /// Marks the sessions of this installation. Each one of a Stripe account needs its own name.
+    pub(crate) shop_name: String,
     /// Your page to which Stripe sends the customer. A visit there does not prove a payment.
     pub(crate) success_url: String,
 }
@@ -141,7 +140,7 @@ impl Stripe {
         let form = [
             ("mode", "payment"),
             ("client_reference_id", &order.to_string()),
-            ("metadata[shop]", SHOP_NAME),
+            ("metadata[shop]", &self.shop_name),
             // Some accounts have this on by default, and then reject a product without a tax code.
             ("managed_payments[enabled]", "false"),
             ("success_url", &self.success_url),

@@ -120,6 +120,8 @@ impl Checkout {
                 shop.warehouse
                     .ship(key, self.order, self.customer, &self.item)
             })
+            .no_effect_if(warehouse::is_invalid)
+            .or_result(Shipment::Refused)
             .no_effect_if(warehouse::had_no_effect)
             .skip_if_cancelled()
             .await?;

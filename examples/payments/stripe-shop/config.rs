@@ -8,9 +8,6 @@ use sqlx::PgPool;
 
 use crate::{shop::Shop, stripe::Stripe, warehouse::Warehouse};
 
-/// All replicas and all versions of the shop must use the same namespace.
-pub(crate) const NAMESPACE: &str = "shop";
-
 /// An open order holds its item, for days if it is a debit. The library's default of 100 would let
 /// one customer hold the whole stock. This also limits the open refunds of an agent
 /// for one order.
@@ -29,7 +26,7 @@ pub(crate) async fn database() -> Result<PgPool, BoxError> {
     Ok(PgPool::connect(&required("DATABASE_URL")?).await?)
 }
 
-pub(crate) async fn shop() -> Result<Shop, BoxError> {
+pub(crate) async fn shop(namespace: &str) -> Result<Shop, BoxError> {
     let payment_timeout = match optional("PAYMENT_TIMEOUT_SECONDS") {
         Some(seconds) => (seconds.parse().map(Duration::from_secs))
             .map_err(|_| "set PAYMENT_TIMEOUT_SECONDS to a whole number")?,
@@ -44,7 +41,7 @@ pub(crate) async fn shop() -> Result<Shop, BoxError> {
     Ok(Shop {
         stripe: stripe()?,
         warehouse: Warehouse::new(http_client()?, required("WAREHOUSE_URL")?),
-        outbox: Outbox::new(pool.clone(), NAMESPACE).await?,
+        outbox: Outbox::new(pool.clone(), namespace).await?,
         pool,
         publishable_key,
         payment_timeout,

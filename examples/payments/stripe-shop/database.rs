@@ -1,4 +1,4 @@
-//! Migrations, and the response to a failed query.
+//! Migrations, the check of the namespace, and the response to a failed query.
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
@@ -16,6 +16,26 @@ pub(crate) async fn migrate(pool: &PgPool) -> Result<(), BoxError> {
     sqlx::raw_sql(include_str!("schema.sql"))
         .execute(pool)
         .await?;
+    Ok(())
+}
+
+/// Fails if an earlier replica had a different namespace. Such replicas would not see each other's
+/// keys and workflows, so a retry could order twice.
+pub(crate) async fn check_namespace(pool: &PgPool, namespace: &str) -> Result<(), BoxError> {
+    sqlx::query("INSERT INTO installation (namespace) VALUES ($1) ON CONFLICT DO NOTHING")
+        .bind(namespace)
+        .execute(pool)
+        .await?;
+    let first: String = sqlx::query_scalar("SELECT namespace FROM installation")
+        .fetch_one(pool)
+        .await?;
+    if first != namespace {
+        let advice = format!(
+            "set NAMESPACE to `{first}`, as on the other replicas. If this database is a copy, such \
+             as one for staging, keep your value and delete the row of the table `installation`"
+        );
+        return Err(advice.into());
+    }
     Ok(())
 }
 

@@ -65,6 +65,8 @@ impl Workflow for Purchase {
             .call("ship", &parcel, WAREHOUSE_KEYS, |key| {
                 shop.warehouse.ship(key, &parcel)
             })
+            .no_effect_if(warehouse::is_invalid)
+            .or_result(Shipment::Refused)
             .no_effect_if(warehouse::had_no_effect)
             // After an operator's Cancel, the customer gets the money back instead.
             .skip_if_cancelled()

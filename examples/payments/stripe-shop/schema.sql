@@ -40,5 +40,11 @@ CREATE TABLE IF NOT EXISTS notifications (
     order_id BIGINT NOT NULL REFERENCES orders
 );
 
+-- The namespace with which the first replica has started.
+CREATE TABLE IF NOT EXISTS installation (
+    is_only_row BOOLEAN PRIMARY KEY DEFAULT true CHECK (is_only_row),
+    namespace TEXT NOT NULL
+);
+
 -- Sample products.
 INSERT INTO products VALUES ('tea', 500, 1000), ('vase', 3000, 1000) ON CONFLICT DO NOTHING;

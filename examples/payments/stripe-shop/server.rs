@@ -10,7 +10,7 @@ use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, PostgresStore, ad
 use tokio::{net::TcpListener, sync::oneshot};
 
 use crate::{
-    checkout, config, events, login, page,
+    checkout, config, database, events, login, page,
     partial_refund::{self, PartialRefund},
     payment,
     purchase::Purchase,
@@ -23,7 +23,10 @@ use crate::{
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(40);
 
 pub(crate) async fn serve() -> Result<(), BoxError> {
-    let shop = config::shop().await?;
+    // The keys for Stripe and the warehouse are derived from it, so each installation needs its own.
+    let namespace = config::required("NAMESPACE")?;
+    let shop = config::shop(&namespace).await?;
+    database::check_namespace(&shop.pool, &namespace).await?;
     let webhook_secret = webhook::secret(&config::required("STRIPE_WEBHOOK_SECRET")?)?;
     let listener = TcpListener::bind(config::required("LISTEN")?).await?;
 
@@ -32,7 +35,7 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
     // The worker starts here, and continues the orders that other processes have left.
     let runtime = IdempotencyRuntime::builder(Caller::subject())
         .settings(config::settings()?)
-        .store(PostgresStore::new(shop.pool.clone(), config::NAMESPACE).await?)
+        .store(PostgresStore::new(shop.pool.clone(), &namespace).await?)
         .workflow::<Purchase>(shop.clone())
         .workflow::<PartialRefund>(shop.clone())
         .build()?;

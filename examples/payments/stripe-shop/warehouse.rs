@@ -51,6 +51,12 @@ impl Warehouse {
     }
 }
 
+/// True if the warehouse has not run the request, and never will, as with a wrong address.
+pub(crate) fn is_invalid(error: &BoxError) -> bool {
+    let status = error.downcast_ref().and_then(reqwest::Error::status);
+    matches!(status.map(u16::from), Some(400 | 422))
+}
+
 /// True if the warehouse has not run the request.
 pub(crate) fn had_no_effect(error: &BoxError) -> bool {
     error.downcast_ref().is_some_and(|error: &reqwest::Error| {

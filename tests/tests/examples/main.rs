@@ -15,6 +15,7 @@ mod existing_service;
 mod shutdown;
 mod signal;
 mod production;
+mod recipes;
 mod streaming;
 mod schemas;
 mod orders;

@@ -21,9 +21,11 @@ use crate::{
 };
 
 #[tokio::test]
-async fn the_shop_does_not_start_with_a_missing_or_misplaced_secret() {
+async fn the_shop_does_not_start_with_a_missing_or_wrong_setting() {
     let shop = Shop::start(PATIENT).await;
     for (name, value) in [
+        ("NAMESPACE", ""),
+        ("NAMESPACE", "not-that-of-the-first-replica"),
         ("STRIPE_SECRET_KEY", ""),
         ("STRIPE_WEBHOOK_SECRET", "whsec_"),
         ("STRIPE_PUBLISHABLE_KEY", "sk_test_shop"),
@@ -36,6 +38,24 @@ async fn the_shop_does_not_start_with_a_missing_or_misplaced_secret() {
             "{errors}"
         );
     }
+}
+
+#[tokio::test]
+async fn two_installations_send_different_keys_for_the_same_request() {
+    let mut keys = Vec::new();
+    for namespace in ["shop", "shop-eu"] {
+        let shop = Shop::start(PATIENT).await;
+        if namespace != "shop" {
+            shop.kill_replica(0).await;
+            let forget = sqlx::query("DELETE FROM installation");
+            forget.execute(&shop.pool).await.unwrap();
+            shop.start_replica_with(&[("NAMESPACE", namespace)]).await;
+        }
+        assert_eq!(shop.buy("tea", Method::Card).await.0, 201);
+        keys.extend(shop.world.warehouse.keys());
+    }
+    assert_eq!(keys.len(), 2);
+    assert_ne!(keys[0], keys[1]);
 }
 
 #[tokio::test]

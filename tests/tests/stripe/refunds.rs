@@ -166,6 +166,14 @@ async fn a_refund_that_outlives_its_replica_happens_once() {
 }
 
 #[tokio::test]
+async fn an_order_that_the_warehouse_rejects_as_invalid_is_refunded() {
+    let shop = Shop::start(PATIENT).await;
+    shop.world.faults.plan(&[(Ship, Rejected(400))]);
+    assert_eq!(shop.buy("tea", Method::Card).await.0, 410);
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
 async fn an_error_of_the_warehouse_refunds_nothing() {
     let shop = Shop::start(PATIENT).await;
     (shop.world.faults).plan(&[(Ship, Rejected(503)), (Ship, LostAnswer)]);

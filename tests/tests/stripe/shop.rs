@@ -115,6 +115,7 @@ impl Shop {
             .env_clear()
             .env("DATABASE_URL", self.database.url())
             .env("LISTEN", "127.0.0.1:0")
+            .env("NAMESPACE", "shop")
             .env("STRIPE_URL", &self.world.url)
             .env("STRIPE_SECRET_KEY", "sk_test_shop")
             .env("STRIPE_PUBLISHABLE_KEY", "pk_test_shop")

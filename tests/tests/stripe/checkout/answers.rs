@@ -154,10 +154,11 @@ async fn only_a_paid_session_of_this_shop_is_logged_as_lost() {
     };
     let stored = shop.link(shop.order("tea").await).await;
     let foreign = without_row(json!({ "metadata": null })).await;
+    let staging = without_row(json!({ "metadata": { "shop": "hosted-checkout" } })).await;
     let expired = without_row(json!({})).await;
     let lost = without_row(json!({})).await;
     assert!(shop.world.expire_session(&expired).await);
-    for link in [&stored, &foreign, &lost] {
+    for link in [&stored, &foreign, &staging, &lost] {
         shop.pay(link, Method::Card).await;
     }
 
@@ -165,5 +166,5 @@ async fn only_a_paid_session_of_this_shop_is_logged_as_lost() {
     let is_logged = async || lines().concat().contains(session_id(&lost));
     eventually("the session is logged", is_logged).await;
     assert_eq!(lines().len(), 1);
-    assert_eq!(shop.world.webhooks.statuses(), [(200, 4)].into());
+    assert_eq!(shop.world.webhooks.statuses(), [(200, 5)].into());
 }

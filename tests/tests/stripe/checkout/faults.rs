@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::shop::{POLLING, Shop};
 use crate::world::{
-    Call::{Cancel, Create, FullRefund, ListRefunds, Read},
+    Call::{Cancel, Create, FullRefund, ListRefunds, Read, Ship},
     Delivery,
     Fault::{
         self, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect,
@@ -50,6 +50,21 @@ async fn no_fault_of_any_request_changes_how_an_order_ends() {
         shop.until(cancelled, "cancelled").await;
         assert_eq!(shop.world.sessions.status(&link), "expired");
         assert_eq!(faults.planned(), []);
+    }
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn a_400_of_the_warehouse_refunds_an_order_only_if_no_parcel_can_have_left() {
+    let shop = Shop::start(POLLING).await;
+    for (faults, state) in [
+        (&[(Ship, Rejected(400))][..], "refunded"),
+        (&[(Ship, LostAnswer), (Ship, Rejected(400))], "shipped"),
+    ] {
+        shop.world.faults.plan(faults);
+        let order = shop.order("tea").await;
+        shop.pay(&shop.link(order).await, Method::Card).await;
+        shop.until(order, state).await;
     }
     shop.assert_books_balance().await;
 }

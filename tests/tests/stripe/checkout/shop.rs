@@ -79,6 +79,7 @@ impl Shop {
             .env_clear()
             .env("DATABASE_URL", self.database.url())
             .env("LISTEN", "127.0.0.1:0")
+            .env("SHOP_NAME", "shop-eu")
             .env("STRIPE_URL", &self.world.url)
             .env("STRIPE_SECRET_KEY", "sk_test_shop")
             .env("STRIPE_WEBHOOK_SECRET", WEBHOOK_SECRET)

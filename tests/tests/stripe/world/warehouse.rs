@@ -28,6 +28,10 @@ impl Warehouse {
         let own = requests.values().filter(|(id, _)| *id == order);
         own.map(|(_, status)| status.as_u16()).collect()
     }
+
+    pub(crate) fn keys(&self) -> Vec<String> {
+        self.requests.lock().keys().cloned().collect()
+    }
 }
 
 pub(super) async fn ship(

@@ -40,6 +40,10 @@ pub(crate) enum Shipment {
     Refused,
 }
 
+pub(crate) fn is_invalid(error: &BoxError) -> bool {
+    error.to_string() == "400"
+}
+
 /// The text of an error is its status.
 pub(crate) fn had_no_effect(error: &BoxError) -> bool {
     ["401", "403", "429"].contains(&error.to_string().as_str())
