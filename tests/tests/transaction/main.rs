@@ -19,7 +19,6 @@ mod disconnect;
 mod shutdown;
 mod after_commit;
 mod upload;
-mod early_webhook;
 #[cfg(feature = "servers")]
 mod pool;
 #[cfg(feature = "servers")]

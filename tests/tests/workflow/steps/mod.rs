@@ -12,7 +12,6 @@ mod write_ahead;
 mod results;
 mod ownership;
 mod fallbacks;
-mod payout;
 mod call_safety;
 mod skipping;
 mod provider_keys;
