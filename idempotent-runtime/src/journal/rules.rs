@@ -119,6 +119,11 @@ impl Journal {
         self.due_at().is_some_and(|due| due <= self.read_at)
     }
 
+    /// True if the journal is due, and has a call in doubt or a wait that was recently woken.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.is_due() && (self.step_in_doubt().is_some() || self.early_checks() > 0)
+    }
+
     pub(crate) fn is_overdue(&self) -> bool {
         is_overdue(self.due_at(), self.read_at)
     }

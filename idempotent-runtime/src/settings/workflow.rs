@@ -85,7 +85,8 @@ settings! {
 
         /// How often the background worker polls the store for workflows that are due to continue.
         /// For each registered workflow, a poll costs one query in a database, or 64 commands in
-        /// Redis.
+        /// Redis. After a backlog, or after the first failures of a workflow, the worker polls up to
+        /// 20 times as often for a moment.
         ///
         /// Two checks of a [wait](crate::workflow::Steps::wait) are normally at least 5 seconds
         /// apart. A value below 5 seconds lowers that minimum to the same value. A value above 5

@@ -494,6 +494,11 @@ impl Store for CircuitBreaker {
             .await
     }
 
+    async fn get_for_worker(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        let get = || self.store.get_for_worker(key);
+        self.send(self.timeout, CommandKind::Other, get).await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let (kind, operation) = match entry {
             Entry::Record { .. } => (CommandKind::Other, "complete"),

@@ -131,6 +131,11 @@ impl Store for EncryptingStore {
         stored.map(|entry| self.decrypt(key, entry)).transpose()
     }
 
+    async fn get_for_worker(&self, key: &StorageKey) -> Result<Option<Entry>> {
+        let stored = self.store.get_for_worker(key).await?;
+        stored.map(|entry| self.decrypt(key, entry)).transpose()
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {
         let entry = self.encrypt(key, entry);
         // Without the `*`, this would call `Store for Arc`, which boxes the future once more.

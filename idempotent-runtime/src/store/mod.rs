@@ -322,6 +322,13 @@ pub trait Store: Any + Send + Sync {
         }
     }
 
+    /// Like [`get`](Self::get), for a read that may wait for a batch, and that usually finds an entry.
+    /// This method is [unstable].
+    #[doc(hidden)]
+    async fn get_for_worker(&self, key: &StorageKey) -> Result<Option<Entry>> {
+        self.get(key).await
+    }
+
     /// Returns the journals of this store. This method is [unstable].
     #[doc(hidden)]
     fn journals(&self) -> Option<&dyn Journals> {
@@ -415,6 +422,10 @@ pub(crate) fn namespace_of(store: &dyn Store) -> &str {
 impl<S: Store + ?Sized> Store for Arc<S> {
     async fn get(&self, key: &StorageKey) -> Result<Option<Entry>> {
         (**self).get(key).await
+    }
+
+    async fn get_for_worker(&self, key: &StorageKey) -> Result<Option<Entry>> {
+        (**self).get_for_worker(key).await
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {

@@ -245,6 +245,13 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
             .await
     }
 
+    async fn get_for_worker(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        let store = Arc::clone(&self.store);
+        let key = *key;
+        let get = async move { store.get_for_worker(&key).await };
+        self.send(Operation::Read, get).await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let operation = match entry {
             Entry::Claim(_) => Operation::Claim,

@@ -11,7 +11,7 @@ use crate::{
     operator::{JournalFilter, OpenJournal, StepOutcome},
     runtime::{IdempotencyRuntime, Runtime},
     store::Entry,
-    workflow::attempt_if_due,
+    workflow::Takeover,
 };
 
 /// In each round, every open workflow gets one attempt.
@@ -22,7 +22,7 @@ const RUNNING_ATTEMPT_INTERVAL: Duration = Duration::from_millis(5);
 /// Returns when every workflow in the store of `runtime` has ended, so that a test can assert its
 /// effects. That includes the workflows that these workflows start.
 ///
-/// This waits for running attempts, and makes further attempts itself. It ignores each backoff, and
+/// This waits for running attempts, and makes further attempts itself. It ignores backoffs and rates, and
 /// lets each wait check at once, so it needs neither a worker nor special settings. If a workflow
 /// waits for a fake provider, let that provider answer before you call this.
 ///
@@ -121,12 +121,13 @@ async fn attempt_now(runtime: &Runtime, key: StorageKey) -> Result<(), BoxError>
     {
         sleep(RUNNING_ATTEMPT_INTERVAL).await;
     }
-    match store.get(&key).await? {
-        Some(Entry::Journal(stored)) => {
-            attempt_if_due(&runtime.engine, &runtime.workflows, key, stored).await
-        }
-        _ => Ok(()),
+    if let Some(Entry::Journal(stored)) = store.get(&key).await?
+        && let Some(takeover) =
+            Takeover::if_due(&runtime.engine, &runtime.workflows, key, stored).await?
+    {
+        takeover.run().await;
     }
+    Ok(())
 }
 
 fn describe(journal: &OpenJournal) -> String {

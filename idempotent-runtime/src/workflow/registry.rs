@@ -2,9 +2,11 @@
 
 use std::{
     any::{TypeId, type_name},
-    collections::HashSet,
+    collections::{BTreeMap, HashSet},
+    ops::RangeInclusive,
     panic::catch_unwind,
     sync::Arc,
+    time::Duration,
 };
 
 use axum::{
@@ -14,7 +16,7 @@ use axum::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Mutex as AsyncMutex, mpsc},
+    sync::{Mutex as AsyncMutex, Notify, mpsc},
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
@@ -26,12 +28,14 @@ use crate::{
 };
 
 const MAX_NAME_LENGTH: usize = 64;
-/// Further journals wait for the next pass of the worker.
+/// Further journals wait for the next pass of the worker, which then comes early.
 const MAX_DUE_KEYS: usize = 1024;
 
 #[derive(Default)]
 pub(crate) struct Registry {
     pub(super) workflows: Vec<Registered>,
+    /// By the name of the workflow.
+    pub(crate) rates: BTreeMap<&'static str, Rate>,
     pub(super) limit: JournalLimit,
     /// Stops the worker.
     pub(super) shutdown: CancellationToken,
@@ -53,8 +57,26 @@ pub(super) struct Registered {
     pub(super) started: DueKeys,
     /// Separate from `started`, so that a paid order does not wait behind the backlog of a job.
     pub(super) woken: DueKeys,
+    /// Is notified if more journals are likely to be due soon, which only a pass can find.
+    pub(super) more_work: Notify,
     /// The calls for which the log has said how to end them.
     pub(super) advised_steps: Mutex<HashSet<String>>,
+}
+
+/// See [`RuntimeBuilder::worker_rate`](crate::RuntimeBuilder::worker_rate).
+#[derive(Clone, Copy)]
+pub(crate) struct Rate {
+    pub(crate) attempts: u32,
+    pub(crate) period: Duration,
+}
+
+impl Rate {
+    const INTERVALS: RangeInclusive<Duration> = Duration::from_micros(10)..=Duration::from_hours(1);
+
+    /// The time between two attempts.
+    pub(super) fn interval(self) -> Duration {
+        (self.period.checked_div(self.attempts)).unwrap_or(Duration::MAX)
+    }
 }
 
 /// Journals that this process has made due.
@@ -73,8 +95,10 @@ impl DueKeys {
         }
     }
 
-    fn push(&self, key: StorageKey) {
-        let _ = self.sender.try_send(key);
+    fn push(&self, key: StorageKey, more_work: &Notify) {
+        if self.sender.try_send(key).is_err() {
+            more_work.notify_one();
+        }
     }
 }
 
@@ -148,6 +172,7 @@ impl Registry {
             runner: Box::new(WithState::<W>(state)),
             started: DueKeys::new(),
             woken: DueKeys::new(),
+            more_work: Notify::new(),
             advised_steps: Mutex::default(),
         });
     }
@@ -179,7 +204,7 @@ impl Registry {
     /// Lets the worker of this process begin a new workflow now, and not only with its next pass.
     pub(super) fn continue_started(&self, name: &str, key: StorageKey) {
         if let Some(workflow) = self.find(name) {
-            workflow.started.push(key);
+            workflow.started.push(key, &workflow.more_work);
         }
     }
 
@@ -189,8 +214,19 @@ impl Registry {
         if let Some(workflow) = stored.and_then(|stored| self.find(&stored.name))
             && journal.is_due()
         {
-            workflow.woken.push(key);
+            workflow.woken.push(key, &workflow.more_work);
         }
+    }
+
+    /// Makes the next pass of the worker come early.
+    pub(super) fn expect_more_work(&self, name: &str) {
+        if let Some(workflow) = self.find(name) {
+            workflow.more_work.notify_one();
+        }
+    }
+
+    pub(super) fn rate_of(&self, name: &str) -> Option<Rate> {
+        self.rates.get(name).copied()
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&Registered> {
@@ -218,7 +254,8 @@ impl Registry {
         Ok(workflow)
     }
 
-    /// Returns an error message for each name that is malformed or used twice.
+    /// Returns an error message for each name that is malformed or used twice, and for each
+    /// invalid rate.
     pub(crate) fn problems(&self) -> Vec<String> {
         let is_allowed =
             |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
@@ -246,6 +283,21 @@ impl Registry {
                     "the workflows `{}` and `{type_name}` both have the name `{name}`: register \
                      each workflow once, with a `NAME` of its own",
                     earlier.type_name
+                ));
+            }
+        }
+        for (name, rate) in &self.rates {
+            if self.find(name).is_none() {
+                problems.push(format!(
+                    "the workflow `{name}` has a `worker_rate`, but is not registered: add it with \
+                     `workflow`"
+                ));
+            }
+            if !Rate::INTERVALS.contains(&rate.interval()) {
+                problems.push(format!(
+                    "the `worker_rate` of `{name}` is {} attempts in {:?}: use a rate between one \
+                     an hour and 100,000 a second",
+                    rate.attempts, rate.period
                 ));
             }
         }

@@ -521,6 +521,16 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
         connection.finish(found)
     }
 
+    async fn get_for_worker(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        // On SQLite, a batch would wait for the write lock, and a read needs no round trip.
+        if DB::DIALECT == Dialect::Postgres
+            && let Some(entry) = self.read_in_batch(key).await?
+        {
+            return Ok(Some(entry));
+        }
+        self.get(key).await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let priority = match entry {
             Entry::Record { .. } => Priority::Running,

@@ -6,11 +6,8 @@ use std::time::Duration;
 use sqlx::{Postgres, SqlSafeStr as _, SqlStr};
 
 use super::{
-    PostgresStore,
-    batch_statement::{BatchCommand, Condition},
-    entry_statements::advisory_lock,
-    new_key_limit::Priority,
-    result_row::EntryRow,
+    PostgresStore, batch_statement::Condition, entry_statements::advisory_lock,
+    new_key_limit::Priority, result_row::EntryRow,
 };
 use crate::{
     database::{Columns, FromColumns, Queries as _, Value, millis, unless_conflict},
@@ -113,20 +110,6 @@ impl PostgresStore {
             Some([OwnRow { is_locked: false }]) => RenewOutcome::Renewed,
             _ => RenewOutcome::Locked,
         })
-    }
-
-    /// Reads an entry from the primary, with the next batch. `None` does not prove that the key is
-    /// free, because a batch handles only the usual cases.
-    pub(in crate::store) async fn read_in_batch(
-        &self,
-        key: &StorageKey,
-    ) -> store::Result<Option<Entry>> {
-        let turn = self.queues.keys.turn(key).await;
-        let row = self.send_in_batch(&turn, Priority::Running, BatchCommand::read(key));
-        match row.await? {
-            Some(EntryRow::Found(row)) => self.read(key, *row).map(Some),
-            _ => Ok(None),
-        }
     }
 }
 

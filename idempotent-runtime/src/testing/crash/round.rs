@@ -16,8 +16,7 @@ use crate::{
     settings::Settings,
     store::{Entry, Store},
     workflow::{
-        Attempt, AttemptFailure, FailureKind, Point, Registry, StepErrorKind, Workflow,
-        continue_journal,
+        Attempt, AttemptFailure, FailureKind, Point, Registry, StepErrorKind, Takeover, Workflow,
     },
 };
 
@@ -292,9 +291,8 @@ impl<W: Workflow> Round<W> {
     async fn run_worker(&self) -> Option<AttemptFailure> {
         let stored = self.engine.store().get(&self.key).await.ok()??;
         let policy = self.policy();
-        continue_journal(&self.engine, &self.registry, self.key, stored, policy)
-            .await
-            .ok()?
+        let takeover = Takeover::new(&self.engine, &self.registry, self.key, stored, policy);
+        takeover.await.ok()??.run().await
     }
 
     /// Runs an attempt as a handler with the option `workflow` does.

@@ -8,7 +8,7 @@ use idempotent_tests::{
     provider::{Plan, is_refused},
     shop::{
         Replica, Shop,
-        checkout::{CHARGED, SHIPPED},
+        checkout::{CHARGED, Checkout, SHIPPED},
         waiting::{MINUTE, SECOND},
     },
 };
@@ -40,6 +40,23 @@ async fn calls_that_keep_failing_without_an_effect_raise_only_the_alert_for_stuc
 #[tokio::test(start_paused = true)]
 async fn calls_that_stay_in_doubt_raise_only_the_alert_for_stuck_workflows() {
     assert_only_stuck_during(Plan::ServerError).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_a_turn_raises_no_alert_but_a_dead_worker_does() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = slow_shop(10).with_builder(|builder| builder.worker_rate::<Checkout>(6, MINUTE));
+    let front = shop.front();
+    for number in 0..400 {
+        front.start(&number.to_string()).await;
+    }
+    let worker = shop.worker();
+    assert_eq!(alerts_during(20 * MINUTE, &metrics).await, [""; 0]);
+    assert!((119..=120).contains(&shop.provider.calls("charge")));
+
+    worker.runtime.drain(MINUTE).await.unwrap();
+    assert_eq!(alerts_during(9 * MINUTE, &metrics).await, ["WorkerLagging"]);
 }
 
 async fn assert_only_stuck_during(fault: Plan) {

@@ -4,6 +4,8 @@ mod finishing;
 mod lifecycle;
 mod attempts;
 mod schedule;
+mod backlog;
+mod rate;
 mod outages;
 mod slow_index;
 mod versions;
@@ -37,6 +39,8 @@ stores! {
         finishing::a_call_that_lasts_three_leases_is_not_taken_over,
         finishing::a_retry_waits_for_the_attempt_of_the_worker,
         schedule::only_the_worker_waits_for_the_due_time,
+        backlog::two_replicas_finish_a_backlog_and_run_each_workflow_once,
+        rate::a_call_in_doubt_overtakes_the_backlog,
         versions::a_replica_that_does_not_know_the_workflow_writes_nothing,
         parking::a_call_without_an_effect_runs_again_after_the_decision,
         parking::a_panic_is_an_ordinary_error,
