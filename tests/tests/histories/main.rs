@@ -175,7 +175,7 @@ mod encrypted {
 
     const HISTORIES: Histories = Histories {
         run: |seed| history::run(seed, StoredForm::Ciphertext),
-        count: 300,
+        count: 400,
         situations: &[
             "worker returns 201",
             "replays 201",
