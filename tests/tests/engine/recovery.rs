@@ -3,16 +3,20 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use idempotent_runtime::{
     Settings,
     testing::{Fault, Operation},
 };
 use idempotent_tests::{
-    http::{hang_up, keyed, until},
+    http::{hang_up, keyed, send, until},
     log::Log,
     service::{Replica, Run, Service},
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::unconstrained,
+    time::{Instant, sleep},
+};
 
 use super::millis;
 
@@ -22,6 +26,11 @@ const WRITES: [Operation; 4] = [
     Operation::Renew,
     Operation::Complete,
     Operation::Release,
+];
+const STALLS: [fn(&Replica); 3] = [
+    |replica| replica.link.down(Fault::Fail),
+    |replica| stall(replica, Fault::Fail),
+    |replica| stall(replica, Fault::Hang),
 ];
 
 fn service() -> Service {
@@ -54,15 +63,28 @@ async fn assert_runs_at_once(replica: &Replica, path: &str) {
     assert_eq!(began.elapsed(), Duration::ZERO);
 }
 
+/// Ends the stall for the replica that gets the retries, and a second later for the owner of the
+/// key. Returns when a retry has got a success.
+async fn recover(owner: &Replica, other: &Replica) {
+    other.link.heal();
+    let retries = async {
+        while other.send("/", "x").await.status != 201 {
+            sleep(millis(100)).await;
+        }
+    };
+    let recovery = async {
+        sleep(SECOND).await;
+        owner.link.heal();
+        sleep(SECOND * 10).await;
+        owner.open_gate();
+    };
+    tokio::join!(retries, recovery);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_retry_does_not_overtake_a_handler_that_is_running_or_has_ended() {
-    let faults: [fn(&Replica); 3] = [
-        |replica| replica.link.down(Fault::Fail),
-        |replica| stall(replica, Fault::Fail),
-        |replica| stall(replica, Fault::Hang),
-    ];
     // The stall ends at each phase of the owner's backoff.
-    for (fault, seconds) in faults
+    for (fault, seconds) in STALLS
         .iter()
         .flat_map(|fault| (31..38).map(move |n| (fault, n)))
     {
@@ -79,23 +101,83 @@ async fn a_retry_does_not_overtake_a_handler_that_is_running_or_has_ended() {
             }
             retry_for(&other, SECOND * seconds).await;
 
-            other.link.heal();
-            let retries = async {
-                while other.send("/", "x").await.status != 201 {
-                    sleep(millis(100)).await;
-                }
-            };
-            let recovery = async {
-                sleep(SECOND).await;
-                owner.link.heal();
-                sleep(SECOND * 10).await;
-                owner.open_gate();
-            };
-            tokio::join!(retries, recovery);
+            recover(&owner, &other).await;
             first.await.unwrap().assert_fresh(201);
             assert_eq!(service.runs.count(), 1, "{seconds} s, {ends_in_the_stall}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_does_not_overtake_a_handler_if_the_stall_returns_at_once() {
+    for (index, fault) in STALLS.iter().enumerate() {
+        for seconds in [5, 10] {
+            let service = service();
+            let owner = service.replica().next_run(Run::new().waits_at_gate());
+            let other = service.replica();
+            let first = owner.spawn("/", "x");
+            until(|| service.runs.count() == 1).await;
+            fault(&owner);
+            fault(&other);
+            retry_for(&other, SECOND * 36).await;
+
+            // The store works for too short a time for the owner to notice.
+            other.link.heal();
+            sleep(SECOND).await;
+            other.send("/", "x").await.assert_fresh(503);
+            fault(&other);
+            retry_for(&other, SECOND * seconds).await;
+
+            recover(&owner, &other).await;
+            first.await.unwrap().assert_fresh(201);
+            assert_eq!(service.runs.count(), 1, "stall {index}, {seconds} s");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_request_waits_longer_if_the_stall_returns() {
+    let replica = service().replica();
+    stall(&replica, Fault::Fail);
+    retry_for(&replica, SECOND * 36).await;
+    replica.link.heal();
+    replica.send("/", "x").await.assert_fresh(503);
+    let waiting = replica.spawn("/", "x");
+
+    // The claims of a handler that fails open do not wait, so they show the second stall.
+    stall(&replica, Fault::Fail);
+    for _ in 0..3 {
+        replica.send("/open", "x").await.assert_fresh(503);
+        sleep(millis(700)).await;
+    }
+    replica.link.heal();
+    replica.send("/open", "x").await.assert_fresh(201);
+    let recovered = Instant::now();
+    waiting.await.unwrap().assert_fresh(201);
+    assert_eq!(recovered.elapsed(), SECOND * 3);
+}
+
+/// The store works for two seconds in every seven, which is less than the wait after a stall.
+#[tokio::test(start_paused = true)]
+async fn a_store_that_keeps_stalling_restarts_the_wait_only_once() {
+    let service = service();
+    let replica = service.replica();
+    stall(&replica, Fault::Fail);
+    retry_for(&replica, SECOND * 36).await;
+    let mut has_served = Vec::new();
+    for round in 0..4 {
+        let runs = service.runs.count();
+        replica.link.heal();
+        for step in 0..14 {
+            if step == 4 {
+                stall(&replica, Fault::Fail);
+            }
+            drop(replica.spawn_with("/", &format!("{round}-{step}"), "x"));
+            sleep(millis(500)).await;
+        }
+        has_served.push(service.runs.count() > runs);
+    }
+    assert_eq!(has_served, [false, false, true, true]);
 }
 
 /// No write ever fails, because each client gives up first.
@@ -127,6 +209,47 @@ async fn the_first_claim_is_released_and_later_ones_wait_for_three_seconds() {
     replica.send("/", "x").await.assert_fresh(201);
     assert_eq!(recovered.elapsed(), SECOND * 3);
     assert_runs_at_once(&replica, "/").await;
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg_attr(not(feature = "much-time"), ignore = "takes seconds")]
+async fn the_first_claim_is_released_although_the_retry_queue_is_full() {
+    let service = service();
+    let replica = service.replica();
+    stall(&replica, Fault::Fail);
+    retry_for(&replica, SECOND * 37).await;
+    replica.link.heal();
+    let slowly = Fault::Delay(millis(80));
+    replica.link.always(Operation::Release, slowly);
+    for key in 0..11_000 {
+        let abandoned = send(&replica.app, keyed("/", &key.to_string(), "x"));
+        assert!(unconstrained(abandoned).now_or_never().is_none());
+    }
+
+    replica.send("/", "x").await.assert_fresh(503);
+    sleep(SECOND * 3).await;
+    replica.send("/", "x").await.assert_fresh(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_copy_of_the_first_release_does_not_free_the_key_of_a_running_handler() {
+    let service = service();
+    let replica = service.replica().next_run(Run::new().waits_at_gate());
+    replica.link.always(Operation::Claim, Fault::Fail);
+    retry_for(&replica, SECOND * 20).await;
+    replica.runtime.drain(SECOND * 5).await.unwrap();
+    replica.link.heal();
+    let late = Fault::Late(SECOND * 5);
+    replica.link.next(Operation::Release, late);
+
+    let retries = async { while replica.send("/", "x").await.status != 201 {} };
+    let duplicate = async {
+        sleep(SECOND * 6).await;
+        service.replica().send("/", "x").await.assert_fresh(409);
+        replica.open_gate();
+    };
+    tokio::join!(retries, duplicate);
+    assert_eq!(service.runs.count(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,7 +12,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::{keyed, send, until},
     log::Log,
-    service::{Run, Service, failing_open},
+    service::{LEASE, Run, Service, failing_open},
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::{
@@ -66,6 +66,34 @@ async fn a_release_is_repeated_too() {
     sleep(millis(500)).await;
     assert_eq!(one.link.seen(Operation::Release), 3);
     two.send("/closed", "x").await.assert_fresh(201);
+}
+
+/// A SQL store keeps an expired claim, and a retry that finds one reports a crash.
+#[tokio::test(start_paused = true)]
+async fn the_release_of_a_failed_handler_outlasts_an_outage() {
+    let replica = Service::default().replica();
+    let replica = replica.next_run(Run::new().status(503));
+    replica.link.always(Operation::Release, Fault::Fail);
+    replica.link.always(Operation::Probe, Fault::Fail);
+    replica.send("/closed", "x").await.assert_fresh(503);
+    sleep(LEASE * 10).await;
+
+    let failed = replica.link.seen(Operation::Release);
+    replica.link.heal();
+    replica.runtime.drain(LEASE).await.unwrap();
+    assert_eq!(replica.link.seen(Operation::Release), failed + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_that_always_fails_is_given_up() {
+    for fault in [Fault::Fail, Fault::Hang] {
+        let replica = Service::default().replica();
+        let replica = replica.next_run(Run::new().status(503));
+        replica.link.always(Operation::Release, fault);
+        replica.send("/closed", "x").await.assert_fresh(503);
+        let drained = replica.runtime.drain(LEASE * 3).await;
+        assert!(drained.is_ok(), "{fault:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
