@@ -51,7 +51,7 @@ impl GivenConnection {
     /// the connection. So neither is an outage.
     pub(super) async fn info(&self) -> RedisResult<Value> {
         let mut info = cmd("EVAL");
-        info.arg("return redis.pcall('INFO')").arg(1).arg(&self.key);
+        info.arg(include_str!("info.lua")).arg(1).arg(&self.key);
         if self.is_unreachable.load(Ordering::Relaxed) {
             return self.send(&info).await;
         }
