@@ -50,6 +50,33 @@ async fn a_stream_stores_an_id_once_for_each_prefix_whatever_the_body() {
 }
 
 #[tokio::test]
+async fn two_relays_do_not_split_their_events_between_two_prefixes() {
+    let (broker, payments) = (TestStream::new().await, Payments::new().await);
+    let config = Config {
+        name: "regions".to_owned(),
+        subjects: vec!["eu.>".to_owned(), "us.>".to_owned()],
+        ..Config::default()
+    };
+    broker.jetstream.create_stream(config).await.unwrap();
+    let outbox = payments.outbox().await;
+    let mut transaction = payments.pool.begin().await.unwrap();
+    let paid = new_message(PAID);
+    outbox
+        .publish_message(&mut transaction, &paid)
+        .await
+        .unwrap();
+    transaction.commit().await.unwrap();
+
+    let [eu, us] = ["eu", "us"].map(|prefix| {
+        let publisher = NatsPublisher::new(broker.url()).unwrap();
+        Relay::new(&outbox, publisher.try_prefix(prefix).unwrap())
+    });
+    // Each relay would publish a last batch.
+    tokio::join!(eu.run(async {}), us.run(async {}));
+    assert_eq!(broker.len("regions").await, Some(0));
+}
+
+#[tokio::test]
 async fn a_rejected_message_is_not_confirmed_as_a_duplicate() {
     let mut broker = TestStream::new().await;
     broker.bind("small", PAID, Some(1)).await;
