@@ -9,7 +9,7 @@
 //!
 //! Each write replaces the whole journal, so fields that have their default are left out. A journal
 //! with an unknown field is unreadable: otherwise an older version of the library would delete this
-//! field.
+//! field. A later version can add its fields to the [`Notes`] instead.
 
 use std::{fmt, time::Duration};
 
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Journal,
+    notes::{Notes, read_notes},
     step::{SharedStep, read_steps, write_steps},
 };
 use crate::{
@@ -51,6 +52,25 @@ pub(crate) struct Content {
     /// `None` in an empty journal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) workflow: Option<StoredWorkflow>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "read_notes")]
+    pub(super) notes: Option<Notes>,
+}
+
+#[cfg(feature = "workflow")]
+impl Content {
+    /// Call this before this journal replaces the `empty` one.
+    pub(crate) fn inherit(&mut self, empty: &Self) {
+        self.salt = empty.salt;
+        self.notes.clone_from(&empty.notes);
+    }
+
+    /// True if the JSON has at least `max_bytes`. Notes do not count, because they must not park a
+    /// workflow.
+    pub(crate) fn is_full(&self, max_bytes: usize) -> bool {
+        let notes = self.notes.as_ref().map_or(0, Notes::field_bytes);
+        crate::json::is_longer(self, max_bytes + notes - 1)
+    }
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -182,7 +202,7 @@ impl StoredWorkflow {
 
     /// The step at which the last attempt has failed, unless a result was stored since. A step that
     /// had no effect is removed from the journal, and a field for its name would make the journal
-    /// unreadable for version 0.1. So the name comes from the message of the `StepError`.
+    /// unreadable for version 0.2. So the name comes from the message of the `StepError`.
     pub(crate) fn failing_step(&self) -> Option<&str> {
         let error = self.last_error.as_deref().filter(|_| self.failures > 0)?;
         let (name, _) = error.strip_prefix("the step `")?.split_once("` ")?;
@@ -217,6 +237,9 @@ pub(crate) struct ClosedContent {
     pub(crate) opened_at: UnixMillis,
     #[serde(serialize_with = "write_steps", deserialize_with = "read_steps")]
     pub(crate) steps: Vec<SharedStep>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "read_notes")]
+    notes: Option<Notes>,
 }
 
 impl ClosedContent {
@@ -257,6 +280,7 @@ impl Journal {
                 .collect(),
             label: content.label.clone(),
             workflow,
+            notes: content.notes.clone(),
             ..*content
         }
     }
@@ -272,6 +296,7 @@ impl Journal {
             is_cancelled: workflow.is_some_and(|workflow| workflow.is_cancelled),
             opened_at: self.opened_at.unwrap_or_else(clock::unix_millis),
             steps: self.content.steps.clone(),
+            notes: self.content.notes.clone(),
         };
         for step in &mut closed.steps {
             step.make_mut().input_digest.clear();

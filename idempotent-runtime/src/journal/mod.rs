@@ -5,6 +5,7 @@ pub(crate) mod id;
 mod rules;
 mod format;
 mod step;
+mod notes;
 
 use std::time::Duration;
 

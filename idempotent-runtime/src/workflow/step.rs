@@ -177,7 +177,10 @@ impl<'a> CurrentStep<'a> {
         let settings = &request.engine.settings;
         let limit = if journal.content.steps.len() >= settings.workflows.max_journal_steps {
             "max_journal_steps"
-        } else if json::is_longer(&journal.content, settings.workflows.max_journal_bytes - 1) {
+        } else if journal
+            .content
+            .is_full(settings.workflows.max_journal_bytes)
+        {
             "max_journal_bytes"
         } else {
             return Ok(());

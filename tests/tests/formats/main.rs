@@ -22,6 +22,7 @@ mod checkout;
 #[cfg(feature = "servers")]
 mod postgres;
 mod newer_version;
+mod notes;
 mod messages;
 mod intent;
 mod recorded_service;
