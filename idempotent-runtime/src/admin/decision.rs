@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use super::{Admin, journal_view::DecisionKind, operator::Operator, problem::Problem};
 use crate::{
     key::StorageKey,
-    operator::{Decision, JournalVersion},
+    operator::{Decision, JournalVersion, control_version::ControlChange},
     runtime::IdempotencyRuntime,
 };
 
@@ -20,6 +20,9 @@ use crate::{
 pub(super) struct DecisionForm {
     pub(super) kind: DecisionKind,
     pub(super) version: String,
+    /// The name of the last step in that version. It is only shown, if the form is rejected.
+    #[serde(default)]
+    pub(super) step: String,
     #[serde(default)]
     pub(super) status: String,
     #[serde(default)]
@@ -30,10 +33,11 @@ pub(super) struct DecisionForm {
 }
 
 impl DecisionForm {
-    pub(super) fn blank(kind: DecisionKind, version: &str) -> Self {
+    pub(super) fn blank(kind: DecisionKind, version: &str, step: &str) -> Self {
         Self {
             kind,
             version: version.to_owned(),
+            step: step.to_owned(),
             status: String::new(),
             json: String::new(),
             reason: String::new(),
@@ -46,7 +50,7 @@ impl DecisionForm {
         runtime: &IdempotencyRuntime,
         operator: &Operator,
         id: StorageKey,
-    ) -> Result<(), Problem> {
+    ) -> Result<Option<ControlChange>, Problem> {
         if !self.confirmed {
             return Err(Problem::unconfirmed());
         }
@@ -126,14 +130,14 @@ async fn decide(
     version: JournalVersion,
     decision: Decision,
     reason: &str,
-) -> Result<(), Problem> {
+) -> Result<Option<ControlChange>, Problem> {
     // Results and bodies can contain personal data, so they are not logged.
     let action = match &decision {
         Decision::StepResult { .. } => format!("set the last result of {id}"),
         Decision::NoEffect => format!("record no effect for {id}"),
         Decision::Close { status, .. } => format!("close {id} with {status}"),
     };
-    let change = runtime.operator().decide(id, version, decision);
+    let change = runtime.operator().apply_decision(id, version, decision);
     operator
         .change_journal(runtime, id, &action, reason, change)
         .await

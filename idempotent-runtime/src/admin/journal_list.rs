@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Admin,
-    journal_view::{JournalView, RequestState},
+    journal_view::{JournalView, RequestState, UNLISTED},
     page::{Layout, filled},
     problem::Problem,
     typed_text::unquote,
@@ -128,6 +128,7 @@ pub(super) struct JournalListView {
     total: Option<usize>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     suggestions: Vec<JournalView>,
+    note: &'static str,
 }
 
 #[derive(Template)]
@@ -181,5 +182,6 @@ async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalListView, Probl
         suggestions: suggestions.into_iter().map(JournalView::for_list).collect(),
         next: page.next.map(|cursor| cursor.to_string()),
         total,
+        note: UNLISTED,
     })
 }

@@ -6,8 +6,13 @@ use serde_json::value::RawValue;
 use super::page::{Seconds, Timestamp};
 use crate::operator::{
     ClosedJournal, JournalLabel, OpenJournal, ParkReason, RecordedStep, StepKind, StepOutcome,
-    WorkflowStatus,
+    WorkflowStatus, steer::WorkflowAction,
 };
+
+/// Goes with each count and each list of journals.
+pub(super) const UNLISTED: &str = "Requests and jobs without a workflow are neither counted nor \
+    listed here, even if their outcome is unknown and needs a decision. To find them, search the log \
+    for “the outcome of a request is unknown”, and look up the id in the field “key”.";
 
 #[derive(Serialize)]
 pub(super) struct JournalView {
@@ -111,14 +116,6 @@ impl DecisionKind {
             Self::Close => "close",
         }
     }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum WorkflowAction {
-    Pause,
-    Resume,
-    Cancel,
 }
 
 impl WorkflowAction {
@@ -285,11 +282,18 @@ impl From<ClosedJournal> for ClosedJournalView {
 }
 
 impl ClosedJournalView {
-    /// A cancel can end a workflow this way without skipping a step.
-    pub(super) fn has_closed_payment(&self) -> bool {
-        let waits = self.steps.iter().filter(|step| step.kind == StepKind::Wait);
-        let mut results = waits.filter_map(|step| step.result.as_ref());
-        results.any(|result| result.get() == r#""closed""#)
+    /// The wait with the result of a payment that was given up. A cancel can end a workflow this
+    /// way without skipping a step.
+    pub(super) fn closed_payment(&self) -> Option<&StepView> {
+        self.steps.iter().find(|step| {
+            let result = step.result.as_deref().map(RawValue::get);
+            step.kind == StepKind::Wait && result == Some(r#""closed""#)
+        })
+    }
+
+    /// The wait during which an operator has closed the workflow.
+    pub(super) fn abandoned_wait(&self) -> Option<&StepView> {
+        self.steps.last().filter(|step| step.waiting)
     }
 }
 

@@ -12,15 +12,8 @@ use axum::{
 use serde::Serialize;
 
 use super::{
-    Admin,
-    journal_view::{LabelView, RequestState},
-    miss::Miss,
-    page::{Layout, filled},
-    problem::Problem,
-    request::show_found,
-    request_view::RequestView,
-    search::SearchResult,
-    search_fields::Search,
+    Admin, journal_view::RequestState, miss::Miss, page::Layout, problem::Problem,
+    request::show_found, request_view::RequestView, search::SearchResult, search_fields::Search,
 };
 
 #[derive(Template)]
@@ -75,13 +68,7 @@ fn show_hit(admin: &Admin, layout: &Layout, request: RequestView, lookup: &Searc
     if has_label || lookup.key.is_empty() {
         return Redirect::to(&format!("request?id={}", request.id)).into_response();
     }
-    let searched = LabelView {
-        route: lookup.corrected().route,
-        subject: filled(&lookup.caller).map(str::to_owned),
-        reference: None,
-        start_id: None,
-    };
-    show_found(admin, layout, request, searched)
+    show_found(admin, layout, request, lookup.corrected())
 }
 
 pub(super) async fn json(

@@ -34,7 +34,8 @@ const REFERENCE_REASONS: [&str; 3] = [
      namespace.",
 ];
 const UNREAD_CANDIDATES: &str = "Not every similar search was tried, because there are too many, \
-    or the store has failed.";
+    or the store has failed. Enter the exact values, such as the method and the pattern of the \
+    route.";
 const UNREAD_JOURNALS: &str = "Not every open workflow was searched for this reference, because \
     there are too many, or the store has failed. The filter “Reference” in the list of journals \
     reads them all.";
@@ -44,6 +45,8 @@ pub(super) struct Miss {
     pub(super) searched: Search,
     pub(super) reasons: Vec<&'static str>,
     pub(super) suggestions: Vec<Suggestion>,
+    /// True if the search has stopped at a limit, or at a failure of the store.
+    cut_short: bool,
     /// True if the suggestions are exact matches, of which the operator must choose one.
     #[serde(skip)]
     pub(super) is_ambiguous: bool,
@@ -109,6 +112,7 @@ impl Miss {
             searched: typed.corrected(),
             reasons,
             suggestions: Vec::new(),
+            cut_short: false,
             is_ambiguous: false,
         }
     }
@@ -120,11 +124,21 @@ impl Miss {
                 [_] => {
                     "other open workflows may have this reference too: check that this is the right one"
                 }
+                _ if self.cut_short => {
+                    "several open workflows have this reference. The search was cut short, so the \
+                     right one may not be among these"
+                }
                 _ => "several open workflows have this reference: choose one of them",
             };
             return Problem::new(StatusCode::CONFLICT, detail);
         }
-        let summary = if !self.suggestions.is_empty() {
+        let summary = if self.cut_short && self.suggestions.is_empty() {
+            "the search was cut short, and has found nothing so far. The request may still be \
+             stored"
+        } else if self.cut_short {
+            "a similar search has found a request, so check whether it is the right one. The search \
+             was cut short, so there may be others"
+        } else if !self.suggestions.is_empty() {
             "a similar search has found a request, so check whether it is the right one. Nothing \
              matches exactly"
         } else if self.searched.reference.is_empty() {
@@ -154,7 +168,7 @@ impl Miss {
             }
         }
         if !is_complete {
-            self.reasons.insert(0, UNREAD_CANDIDATES);
+            self.mark_cut_short(UNREAD_CANDIDATES);
         }
     }
 
@@ -162,13 +176,13 @@ impl Miss {
     async fn suggest_references(&mut self, runtime: &IdempotencyRuntime, text: &str) {
         match ReferenceMatches::find(runtime, text).await {
             Ok(matches) => self.add_matches(matches),
-            Err(_) => self.reasons.insert(0, UNREAD_JOURNALS),
+            Err(_) => self.mark_cut_short(UNREAD_JOURNALS),
         }
     }
 
     fn add_matches(&mut self, matches: ReferenceMatches) {
         if matches.is_truncated {
-            self.reasons.insert(0, UNREAD_JOURNALS);
+            self.mark_cut_short(UNREAD_JOURNALS);
         }
         for journal in matches.exact.into_iter().chain(matches.similar) {
             let journal = JournalView::for_list(journal);
@@ -178,6 +192,11 @@ impl Miss {
             };
             self.add(searched, journal.into());
         }
+    }
+
+    fn mark_cut_short(&mut self, reason: &'static str) {
+        self.cut_short = true;
+        self.reasons.insert(0, reason);
     }
 
     fn add(&mut self, searched: Search, request: RequestView) {

@@ -45,14 +45,14 @@ impl Operator {
     }
 
     /// Performs a change of a journal. It first reads the reference for the audit log.
-    pub(super) async fn change_journal(
+    pub(super) async fn change_journal<T>(
         &self,
         runtime: &IdempotencyRuntime,
         id: StorageKey,
         action: &str,
         reason: &str,
-        change: impl Future<Output = Result<(), Error>>,
-    ) -> Result<(), Problem> {
+        change: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Problem> {
         let label = match runtime.operator().journal(id).await? {
             Some(open) => Some(open.label),
             None => runtime

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     Admin,
-    journal_view::{JournalView, RequestState},
+    journal_view::{JournalView, RequestState, UNLISTED},
     page::{Layout, Seconds},
     problem::Problem,
 };
@@ -47,6 +47,7 @@ struct JournalSummary {
     oldest_age_seconds: Seconds,
     stuck_age_seconds: Seconds,
     oldest: Vec<JournalView>,
+    note: &'static str,
 }
 
 #[derive(Serialize)]
@@ -111,6 +112,7 @@ async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
         oldest_age_seconds: stats.oldest_age.into(),
         stuck_age_seconds: stats.stuck_age.into(),
         oldest: oldest.into_iter().map(JournalView::for_list).collect(),
+        note: UNLISTED,
     })
 }
 

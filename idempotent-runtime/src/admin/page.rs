@@ -20,8 +20,10 @@ use super::{
     Admin,
     notice::{self, Notice},
     operator::Operator,
+    own_pauses::OwnPauses,
     problem::Problem,
 };
+use crate::clock;
 
 /// The values of `layout.html`.
 pub(super) struct Layout {
@@ -31,6 +33,9 @@ pub(super) struct Layout {
     pub(super) problem: Option<Problem>,
     /// The script then keeps a reload, or "Back", from sending the form again.
     pub(super) is_form_response: bool,
+    /// Taken before the store is read, so nothing on the page is older.
+    pub(super) read_at: Timestamp,
+    pub(super) own_pauses: OwnPauses,
     notice: Option<Notice>,
 }
 
@@ -84,6 +89,8 @@ impl FromRequestParts<Admin> for Layout {
             has_outbox: false,
             problem: None,
             is_form_response: parts.method == Method::POST,
+            read_at: Timestamp(clock::system_time()),
+            own_pauses: OwnPauses::of_request(&parts.headers),
             notice: Notice::of_request(&parts.headers),
         })
     }

@@ -20,7 +20,7 @@ pub(super) const NO_PROOF: &str = "This does not show that the request had no ef
     service's own tables before anybody sends it again";
 
 /// Why nothing may be stored for a request, even if its id is right.
-pub(super) const MISS_REASONS: [&str; 6] = [
+pub(super) const MISS_REASONS: [&str; 7] = [
     "The request has succeeded, and its record has expired, or an operator has removed it.",
     "The request is still running where this replica cannot see it, or is still on its way.",
     "The request has failed. It then leaves no record, even if it had an effect before it failed.",
@@ -28,6 +28,7 @@ pub(super) const MISS_REASONS: [&str; 6] = [
      an outage, or its process died.",
     "The store has lost the record, or the request went to a service with another store or \
      namespace.",
+    "The outcome of the request was unknown, and an operator has decided that it had no effect.",
     "The request has never arrived, or was rejected before it ran.",
 ];
 
@@ -143,7 +144,7 @@ impl RequestView {
     pub(super) fn is_success(&self) -> bool {
         let is_cut_short = |closed: &ClosedJournalView| {
             let has_open_or_skipped_step = closed.steps.iter().any(|it| it.skipped || it.waiting);
-            closed.cancelled || closed.has_closed_payment() || has_open_or_skipped_step
+            closed.cancelled || closed.closed_payment().is_some() || has_open_or_skipped_step
         };
         let response = self.response.as_ref();
         response.is_some_and(|response| response.status < 300 && !response.by_operator)

@@ -52,7 +52,13 @@ impl Search {
         ];
         let mut given = fields.into_iter().filter(|(_, text)| !text.is_empty());
         match (given.next(), given.next()) {
-            (Some((kind, _)), None) => Ok(kind),
+            (Some((SearchKind::Key, _)), None) => Ok(SearchKind::Key),
+            (Some((kind, _)), None) if self.caller.is_empty() && self.route.is_empty() => Ok(kind),
+            // The result could belong to another caller than the one that was asked for.
+            (Some(_), None) => Err(Problem::invalid(
+                "only a lookup by `key` uses `caller` and `route`: leave them out, and compare \
+                 them with the result",
+            )),
             _ => Err(Problem::invalid(
                 "a lookup needs exactly one of `id`, `key`, `once`, `workflow_id` and `reference`",
             )),

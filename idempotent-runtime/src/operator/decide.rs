@@ -7,8 +7,12 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{
-    OperatorHandle, conflict, journal_version::JournalVersion, open_journal::open_journal,
-    require_written, unknown_outcome::unknown_outcome,
+    OperatorHandle, conflict,
+    control_version::{ControlChange, ControlVersion},
+    journal_version::JournalVersion,
+    open_journal::open_journal,
+    require_written,
+    unknown_outcome::unknown_outcome,
 };
 use crate::{
     error::{Error, ErrorKind},
@@ -28,6 +32,10 @@ pub enum Decision {
     /// The last step had this result. Write the JSON of the value that the step would have
     /// returned. If the call has `skip_after`, write only the inner value, without the `Result`
     /// that `skip_after` adds. The workflow continues after this step.
+    ///
+    /// **This is the last of the journal's [`steps`](super::OpenJournal::steps), which need not be
+    /// the [failing step](super::WorkflowStatus::failing_step).** A step that has failed without an
+    /// effect is not stored, so this decision would replace the result of the step before it.
     ///
     /// If the JSON has the wrong type, each attempt fails at this step, and no further step runs.
     /// Decide again to correct the result, which also removes the last error.
@@ -116,9 +124,14 @@ impl Decision {
             && let Err(error) = serde_json::from_str::<IgnoredAny>(json)
         {
             let invalid = Error::new(ErrorKind::InvalidArgument, "the decision is not valid JSON");
-            return Err(invalid
-                .with_source(error)
-                .with_advice("Nothing was changed"));
+            // For a bare word, the parser would only say "expected value".
+            return Err(if json.trim_start().starts_with(['{', '[', '"']) {
+                invalid
+                    .with_source(error)
+                    .with_advice("Nothing was changed")
+            } else {
+                invalid.with_advice("Nothing was changed: write text in double quotes")
+            });
         }
         Ok(())
     }
@@ -143,6 +156,17 @@ impl OperatorHandle<'_> {
         version: JournalVersion,
         decision: Decision,
     ) -> Result<(), Error> {
+        self.apply_decision(id, version, decision).await?;
+        Ok(())
+    }
+
+    /// Like [`decide`](Self::decide). Returns `None` unless a workflow is open after the decision.
+    pub(crate) async fn apply_decision(
+        self,
+        id: StorageKey,
+        version: JournalVersion,
+        decision: Decision,
+    ) -> Result<Option<ControlChange>, Error> {
         // Results and bodies can contain personal data, so they are not logged.
         let summary = match &decision {
             Decision::StepResult { .. } => "step result".to_owned(),
@@ -159,15 +183,16 @@ impl OperatorHandle<'_> {
                 .ok_or_else(|| snapshot.failure.unwrap_or_else(|| conflict(id)))?;
             let margin = self.runtime.settings().workflows.call_margin();
             let mut step = None;
-            if let Some(journal) = open_journal(&entry)?.filter(Journal::is_quiet) {
+            let change = if let Some(journal) = open_journal(&entry)?.filter(Journal::is_quiet) {
                 step = journal.content.steps.last().map(|step| step.name.clone());
                 reference.clone_from(&journal.content.label.reference);
-                decide_workflow(store, id, &entry, journal, decision).await?;
+                decide_workflow(store, id, &entry, journal, decision).await?
             } else if unknown_outcome(id, &entry, margin).is_some_and(|it| it.version.is_some()) {
                 decide_request(store, id, &entry, decision).await?;
+                None
             } else {
                 return Err(conflict(id));
-            }
+            };
             tracing::info!(
                 key = %id,
                 %version,
@@ -176,7 +201,7 @@ impl OperatorHandle<'_> {
                 decision = summary,
                 "an operator has decided a journal"
             );
-            Ok(())
+            Ok(change)
         };
         decided.await.inspect_err(|error| {
             tracing::warn!(
@@ -223,7 +248,8 @@ async fn decide_workflow(
     entry: &Entry,
     mut journal: Journal,
     decision: Decision,
-) -> Result<(), Error> {
+) -> Result<Option<ControlChange>, Error> {
+    let before = ControlVersion::of(&journal);
     let invalid = |message| Err(Error::new(ErrorKind::InvalidArgument, message));
     match decision {
         Decision::Close { status, json } => {
@@ -234,7 +260,8 @@ async fn decide_workflow(
                     step.name
                 ));
             }
-            return close(store, id, entry, status, json, Some(journal.to_closed())).await;
+            close(store, id, entry, status, json, Some(journal.to_closed())).await?;
+            return Ok(None);
         }
         Decision::StepResult { result } => {
             if let Some(step) = journal.waiting_step()
@@ -261,7 +288,9 @@ async fn decide_workflow(
             }
         }
     }
-    require_written(id, &journal.replace(store, &id, entry.version()).await?)
+    require_written(id, &journal.replace(store, &id, entry.version()).await?)?;
+    let after = ControlVersion::of(&journal);
+    Ok(Some(ControlChange { before, after }))
 }
 
 async fn close(

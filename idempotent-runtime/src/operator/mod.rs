@@ -38,7 +38,7 @@
 //! meantime. To prevent further attempts while you investigate, pause the workflow.
 
 mod decide;
-mod steer;
+pub(crate) mod steer;
 mod list;
 pub(crate) mod request_id;
 mod lookup;
@@ -47,7 +47,7 @@ mod snapshot;
 pub(crate) mod route;
 mod unknown_outcome;
 mod open_journal;
-mod control_version;
+pub(crate) mod control_version;
 mod journal_version;
 
 use std::fmt;

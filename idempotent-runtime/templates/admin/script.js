@@ -1,5 +1,14 @@
 // The pages also work without this script.
 
+// "Back" can restore a page from the back/forward cache, even with `Cache-Control: no-store`. Its
+// old state stays hidden while the reload is on its way.
+addEventListener("pageshow", (event) => {
+  if (event.persisted) {
+    document.querySelector("main").hidden = true;
+    location.reload();
+  }
+});
+
 // Browsers offer the clipboard only over HTTPS and on loopback addresses.
 for (const button of document.querySelectorAll(".copyable button")) {
   button.hidden = !navigator.clipboard;
@@ -33,7 +42,6 @@ for (const form of document.querySelectorAll("form[method=post]")) {
       sentAt = event.timeStamp;
     }
   });
-  addEventListener("pageshow", () => (sentAt = -Infinity));
 }
 
 // A browser sends a form again when its response is reloaded, and shows an error when "Back" leads

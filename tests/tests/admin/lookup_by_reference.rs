@@ -96,7 +96,11 @@ async fn a_search_by_reference_stops_after_ten_thousand_journals_and_says_so() {
     }
     let before = site.store.seen(Operation::Read);
     let miss = submit(&site, &[("reference", "order of bob")]).await;
-    assert_shows(&miss, 404, &["Not every open workflow was searched"]);
+    assert_shows(
+        &miss,
+        404,
+        &["cut short", "Not every open workflow was searched"],
+    );
     // Ten pages of journals, and one workflow id.
     assert_eq!(site.store.seen(Operation::Read) - before, 11);
 

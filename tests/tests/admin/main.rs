@@ -16,8 +16,11 @@ mod lookup_by_reference;
 mod transactions;
 mod statements;
 mod trouble;
+mod evidence;
+mod forms;
 mod result_shapes;
 mod navigation;
+mod pauses;
 mod colleagues;
 mod previous_version;
 mod journals;
@@ -48,6 +51,10 @@ stores! {
         colleagues::a_stale_resume_does_not_end_a_later_pause,
         colleagues::attempts_do_not_make_an_action_fail,
         colleagues::the_api_applies_an_action_only_to_the_stated_version,
+        pauses::a_second_pause_applies_and_reports_the_first,
+        pauses::a_later_pause_does_not_look_like_ones_own,
+        pauses::the_api_ends_a_pause_only_with_its_version,
+        forms::a_correction_names_its_step_and_comes_after_the_failing_one,
         trouble::a_close_by_an_operator_is_shown_as_one,
         trouble::a_failing_workflow_is_marked_with_its_step,
         previous_version::operators_store_nothing_that_version_0_1_rejects,
@@ -71,6 +78,20 @@ stores! {
         colleagues::a_stale_cancel_changes_nothing,
         colleagues::a_pause_during_a_resume_is_not_lost,
         colleagues::a_form_without_a_version_ends_no_pause,
+        pauses::a_decision_or_a_cancel_does_not_change_whose_pause_it_is,
+        forms::each_decision_names_its_step,
+        forms::the_form_of_a_wait_has_the_examples_of_a_wait,
+        forms::a_form_still_says_what_it_changes_during_an_outage,
+        forms::text_without_quotes_gets_advice,
+        evidence::a_lookup_rejects_a_field_that_it_would_not_use,
+        evidence::the_counts_and_lists_say_that_they_omit_unknown_outcomes,
+        evidence::a_search_that_was_cut_short_says_so_in_its_banner,
+        evidence::a_close_after_a_refused_cancel_leaves_the_payment_open,
+        evidence::a_typed_result_does_not_prove_that_nothing_was_paid,
+        evidence::a_closed_unknown_outcome_shows_its_own_retention,
+        evidence::the_page_after_no_effect_does_not_doubt_the_decision,
+        evidence::the_reload_button_keeps_the_caller_and_the_route,
+        evidence::each_page_says_when_it_was_read,
         trouble::a_success_with_a_skipped_step_is_not_green,
         trouble::a_wait_is_marked_only_while_its_check_fails,
         trouble::a_cancel_with_a_call_in_doubt_asks_for_a_decision,

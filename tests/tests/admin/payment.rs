@@ -1,4 +1,4 @@
-//! A payment whose charge always fails. The name of the customer selects how.
+//! A payment that always fails. The name of the customer selects how.
 
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ pub(crate) const ENDLESS: &str = "endless";
 pub(crate) const UNAPPROVED: &str = "unapproved";
 /// The workflow waits for a payment that is open, and whose cancel always gets a 403.
 pub(crate) const UNCANCELLABLE: &str = "uncancellable";
+/// The charge succeeds, and the shipment fails without an effect.
+pub(crate) const UNSHIPPABLE: &str = "unshippable";
 /// The charge is idempotent by itself.
 pub(crate) const REPEATABLE: &str = "repeatable";
 
@@ -105,6 +107,10 @@ impl Payment {
             return Ok(format!("{outcome:?}"));
         }
 
+        if customer == UNSHIPPABLE {
+            return charge_and_ship(steps).await;
+        }
+
         let safety = match customer {
             REPEATABLE => CallSafety::SafeToRepeat,
             KEYLESS => CallSafety::AtMostOnce,
@@ -127,4 +133,17 @@ impl Payment {
             .await?;
         Ok(charge_id.unwrap_or_else(|_| "not paid".to_owned()))
     }
+}
+
+async fn charge_and_ship(steps: &mut Steps) -> Result<String, BoxError> {
+    let safety = CallSafety::KeyValidFor(DAY);
+    let charge = async |_| Ok::<_, String>("ch_77".to_owned());
+    let charge_id = steps.call("charge", &(), safety, charge).await?;
+    let ship = async |_| Err::<String, _>("the carrier is down".to_owned());
+    let parcel = steps
+        .call("ship", &charge_id, safety, ship)
+        .no_effect_if(|_| true)
+        .skip_after(DAY)
+        .await?;
+    Ok(parcel.unwrap_or_else(|_| format!("refunded {charge_id}")))
 }
