@@ -55,17 +55,26 @@ fn assert_has_notes(entry: &Entry) {
     assert!(journals.lines().all(|line| line.ends_with(&end)), "{text}");
 }
 
-async fn an_attempt_keeps_the_notes_and_does_not_act_on_them(raw: impl RawStore) {
+async fn assert_finishes_with_notes(raw: impl RawStore, request: Request) {
     let store = raw.open_loaded().await;
-    let service = RecordedService::on(Arc::clone(&store));
-    for request in ["open_failed", "empty_journal"].map(Request::named) {
-        add_notes(&*store, &request, NOTES).await;
-        let reply = service.send("/payments", &request.name).await;
-        assert_eq!(reply.text(), RECEIPT);
-        assert_eq!(service.take_effects(), request.calls);
-        assert_has_notes(&service.seen(&request.name));
-        assert_has_notes(&service.entry(&request).await);
-    }
+    add_notes(&*store, &request, NOTES).await;
+    let service = RecordedService::on(store);
+    let reply = service.send("/payments", &request.name).await;
+    assert_eq!(reply.text(), RECEIPT);
+    assert_eq!(service.take_effects(), request.calls);
+    assert_has_notes(&service.seen(&request.name));
+    assert_has_notes(&service.entry(&request).await);
+}
+
+async fn an_attempt_keeps_the_notes_and_does_not_act_on_them(raw: impl RawStore) {
+    assert_finishes_with_notes(raw, Request::named("open_failed")).await;
+}
+
+/// A new payment needs SQLite for its transaction.
+#[tokio::test]
+async fn a_new_workflow_keeps_the_notes_of_an_empty_journal() {
+    let database = Database::<Sqlite>::new().await;
+    assert_finishes_with_notes(database, Request::named("empty_journal")).await;
 }
 
 async fn operators_keep_the_notes(raw: impl RawStore) {
