@@ -119,9 +119,13 @@ impl Journal {
         self.due_at().is_some_and(|due| due <= self.read_at)
     }
 
-    /// True if the journal is due, and has a call in doubt or a wait that was recently woken.
+    /// True if the journal is due, and was recently woken or is between two steps. Time matters
+    /// there, because a provider key can expire, and `skip_after` counts. It does not matter before
+    /// the first step, or for the regular check of a wait.
     pub(crate) fn is_urgent(&self) -> bool {
-        self.is_due() && (self.step_in_doubt().is_some() || self.early_checks() > 0)
+        let workflow = self.content.workflow.as_ref();
+        let is_active = workflow.is_some_and(|workflow| workflow.idle_until.is_none());
+        self.is_due() && (is_active || self.early_checks() > 0)
     }
 
     pub(crate) fn is_overdue(&self) -> bool {

@@ -146,6 +146,13 @@ impl ScanSchedule {
         }
     }
 
+    /// Call this before a round that comes early, so that it brings no slow full scan closer.
+    pub(crate) fn add_early_round(&mut self) {
+        if self.paused_rounds > 0 {
+            self.paused_rounds += 1;
+        }
+    }
+
     /// The scan has read all its entries, and its slowest query `took` this long.
     pub(crate) fn succeeded(&mut self, scan: Scan, took: Duration) {
         match scan.kind {

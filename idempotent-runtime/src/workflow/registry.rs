@@ -44,6 +44,7 @@ pub(crate) struct Registry {
     #[cfg(feature = "_sql")]
     pub(super) worker_connections: std::sync::OnceLock<tokio::sync::Semaphore>,
     /// The worker begins no attempt until this is cancelled. Only `assert_atomic` sets it.
+    #[cfg(feature = "testing")]
     pub(crate) worker_hold: Mutex<Option<CancellationToken>>,
     /// Only a crash test has one.
     pub(crate) observer: Option<Observer>,
@@ -222,6 +223,14 @@ impl Registry {
     pub(super) fn expect_more_work(&self, name: &str) {
         if let Some(workflow) = self.find(name) {
             workflow.more_work.notify_one();
+        }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(super) async fn wait_for_end_of_hold(&self) {
+        let hold = self.worker_hold.lock().clone();
+        if let Some(hold) = hold {
+            hold.cancelled().await;
         }
     }
 

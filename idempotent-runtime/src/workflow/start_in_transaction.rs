@@ -75,7 +75,8 @@ impl<DB: Database> Tx<DB> {
     ///
     /// The workflow is written just before the commit, so a `ROLLBACK TO` that you send as SQL does
     /// not undo this call. Use [`savepoint`](Self::savepoint), and start the workflow after you have
-    /// committed the savepoint.
+    /// committed the savepoint. A `Tx` that a unit test has made with [`lend`](Self::lend) or `From`
+    /// has no runtime, so it starts nothing, even if you commit its transaction.
     ///
     /// If the workflow cannot start, the whole transaction is rolled back, and the log says why. The
     /// possible reasons are:

@@ -11,10 +11,15 @@ use super::{
     turns::{Turn, Turns},
 };
 use crate::{
-    clock::UnixMillis, engine::Engine, key::StorageKey, store::Entry,
-    telemetry::background::BackgroundTask, workflow::Registry,
+    clock::UnixMillis,
+    engine::Engine,
+    key::StorageKey,
+    store::{self, AgeRange, Entry, ListPosition, journals_of},
+    telemetry::background::BackgroundTask,
+    workflow::Registry,
 };
 
+pub(super) const PAGE_SIZE: usize = 100;
 /// The backoff after this many failures in a row is still shorter than the default `worker_interval`.
 const MAX_QUICK_FAILURES: u32 = 3;
 
@@ -24,11 +29,19 @@ pub(super) type PassStart = Arc<OnceLock<UnixMillis>>;
 /// How the worker has learned of a due journal.
 #[derive(Clone)]
 pub(super) enum Source {
+    /// A pass of a workflow without a rate has listed it.
     Listed(PassStart),
-    /// This process has started the workflow.
-    Started,
-    /// The journal was woken, or has a call in doubt.
+    /// This process has started the workflow, or it is next in line for a turn.
+    Queued,
+    /// The journal was woken, or is [urgent](crate::journal::Journal::is_urgent) for another reason.
     Urgent,
+}
+
+/// A part of the list of due journals.
+pub(super) struct DuePage {
+    pub(super) positions: Vec<ListPosition>,
+    /// `None` at the end of the list.
+    pub(super) next: Option<ListPosition>,
 }
 
 pub(super) struct Lane {
@@ -60,16 +73,20 @@ impl Lane {
         })
     }
 
-    pub(super) fn has_rate(&self) -> bool {
-        self.turns.is_some()
+    /// Returns the next page of all due journals.
+    pub(super) async fn list_due(&self, after: ListPosition) -> store::Result<DuePage> {
+        let journals = journals_of(self.engine.store())?;
+        let positions = journals.list_due(self.workflow, AgeRange::ALL, after, PAGE_SIZE);
+        let positions = positions.await?;
+        let next = positions.last().copied();
+        let next = next.filter(|_| positions.len() == PAGE_SIZE);
+        Ok(DuePage { positions, next })
     }
 
     /// Waits for a turn and a free slot first.
     pub(super) async fn spawn_attempt(self: &Arc<Self>, key: StorageKey, source: Source) {
-        let hold = self.registry.worker_hold.lock().clone();
-        if let Some(hold) = hold {
-            hold.cancelled().await;
-        }
+        #[cfg(feature = "testing")]
+        self.registry.wait_for_end_of_hold().await;
         let turn = match (&self.turns, &source) {
             (None, _) => None,
             (Some(turns), Source::Urgent) => turns.next_urgent().await,

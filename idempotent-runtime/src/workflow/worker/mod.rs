@@ -6,14 +6,16 @@
 // Each registered workflow has a `Lane`. Its keys come from two queues of this process, for the
 // journals that were started or woken here, and from the store:
 //
-//   poll.rs       lists the journals that are due
-//   urgent.rs     with a rate, finds those that must not wait behind a backlog
-//   lane.rs       waits for a turn and a slot, and spawns the attempt
-//   takeover.rs   takes over the journal, and runs the attempt
+//   poll.rs         lists the journals that are due
+//   rated_poll.rs   does the same for a workflow with a rate
+//   urgent.rs       reads ahead of it, for the journals that must not wait behind a backlog
+//   lane.rs         waits for a turn and a slot, and spawns the attempt
+//   takeover.rs     takes over the journal, and runs the attempt
 //
 // `lag.rs` reports for how long due journals have waited.
 
 mod poll;
+mod rated_poll;
 mod urgent;
 mod lag;
 mod lane;
@@ -31,6 +33,7 @@ use self::{
     lag::report_lag,
     lane::{Lane, Source},
     poll::poll,
+    rated_poll::poll_with_rate,
 };
 use super::{
     gauges::update_gauges,
@@ -76,9 +79,13 @@ async fn work_on(engine: &Arc<Engine>, registry: &Arc<Registry>, workflow: &Regi
         return;
     }
     let lane = Lane::new(engine, registry, workflow.name);
-    let started = receive(&lane, &workflow.started, Source::Started);
+    let started = receive(&lane, &workflow.started, Source::Queued);
     let woken = receive(&lane, &workflow.woken, Source::Urgent);
-    join3(poll(&lane, &workflow.more_work), started, woken).await;
+    if registry.rate_of(workflow.name).is_some() {
+        join3(poll_with_rate(&lane), started, woken).await;
+    } else {
+        join3(poll(&lane, &workflow.more_work), started, woken).await;
+    }
 }
 
 /// Continues the journals that this process has started or woken.

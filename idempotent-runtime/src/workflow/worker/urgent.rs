@@ -1,30 +1,28 @@
 //! Finds the due journals that must not wait behind the backlog of a workflow with a rate.
 //!
 //! The store lists journals only by their due time, so a call in doubt comes after all the new
-//! workflows that were started before it. Its key could expire before the pass gets there. So while a
-//! pass lasts, this search reads ahead of it.
+//! workflows that were started before it. Its key could expire, or its `skip_after` could pass, before
+//! the pass gets there. So while a pass lasts, this search reads ahead of it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
 
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
-use super::lane::{Lane, Source};
+use super::lane::{Lane, PAGE_SIZE, Source};
 use crate::{
     clock::UnixMillis,
     journal::Journal,
     key::StorageKey,
-    store::{self, AgeRange, Entry, ListPosition, StoreErrorKind, journals_of},
+    store::{self, Entry, ListPosition, StoreErrorKind},
     telemetry::background::BackgroundTask,
 };
 
-const PAGE_SIZE: usize = 100;
 /// A write becomes visible only at its commit, so each round reads the journals again that had been
 /// due for fewer milliseconds than this.
 const OVERLAP_MS: i64 = 5_000;
 
-/// Never returns.
-pub(super) async fn continue_urgent(lane: &Arc<Lane>) {
+pub(super) async fn continue_urgent(lane: &Arc<Lane>) -> Infallible {
     let task = BackgroundTask::new("worker");
     let workflow = lane.workflow;
     let consequence = format!("the worker cannot look for the urgent journals of `{workflow}`");
@@ -53,22 +51,18 @@ impl UrgentSearch<'_> {
         for keys in found.chunks(PAGE_SIZE) {
             self.continue_if_urgent(keys).await?;
         }
-        let journals = journals_of(self.lane.engine.store())?;
-        let mut after = self.searched;
-        loop {
-            let page = journals.list_due(self.lane.workflow, AgeRange::ALL, after, PAGE_SIZE);
-            let page = page.await?;
-            let keys: Vec<_> = page.iter().map(|due| due.key).collect();
+        let mut next_page = Some(self.searched);
+        while let Some(after) = next_page {
+            let page = self.lane.list_due(after).await?;
+            let keys: Vec<_> = page.positions.iter().map(|due| due.key).collect();
             if let Some(now) = self.continue_if_urgent(&keys).await?
-                && let Some(due) = page.iter().rfind(|due| due.time + OVERLAP_MS <= now)
+                && let Some(due) = (page.positions.iter()).rfind(|due| due.time + OVERLAP_MS <= now)
             {
                 self.searched = *due;
             }
-            match page.last() {
-                Some(last) if page.len() == PAGE_SIZE => after = *last,
-                _ => return Ok(()),
-            }
+            next_page = page.next;
         }
+        Ok(())
     }
 
     /// Returns the time on the clock of the store, if a journal was read.

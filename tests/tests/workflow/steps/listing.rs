@@ -231,7 +231,10 @@ pub(crate) async fn errors_and_decisions_are_logged_with_the_id(shop: Shop) {
     replica.runtime.operator().forget(journal.id).await.unwrap();
 
     let mut lines = log.with(&format!("key={}", journal.id));
-    assert_eq!(lines, log.with(""));
+    // The advice on a step is not about one request.
+    let mut all_lines = log.with("");
+    all_lines.retain(|line| !line.contains("an error never ends a workflow"));
+    assert_eq!(lines, all_lines);
     lines.retain(|line| !line.starts_with("TRACE"));
     let expected = [
         "the step `charge` has failed",

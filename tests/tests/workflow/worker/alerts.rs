@@ -14,7 +14,7 @@ use idempotent_tests::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::metrics::Metrics;
+use super::{backlog::start_many, metrics::Metrics, rate::leave_failing_calls};
 
 const RULES: &str = include_str!("../../../../idempotent-runtime/prometheus/alerts.yml");
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
@@ -56,7 +56,24 @@ async fn waiting_for_a_turn_raises_no_alert_but_a_dead_worker_does() {
     assert!((119..=120).contains(&shop.provider.calls("charge")));
 
     worker.runtime.drain(MINUTE).await.unwrap();
-    assert_eq!(alerts_during(9 * MINUTE, &metrics).await, ["WorkerLagging"]);
+    assert_eq!(
+        alerts_during(11 * MINUTE, &metrics).await,
+        ["WorkerLagging"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn urgent_journals_that_take_most_turns_are_no_lag_of_the_worker() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = slow_shop(10).with_builder(|builder| builder.worker_rate::<Checkout>(1, 2 * MINUTE));
+    let worker = shop.worker();
+    start_many(&worker, "job", 50).await;
+    leave_failing_calls(&shop, &worker).await;
+    assert_eq!(
+        alerts_during(180 * MINUTE, &metrics).await,
+        ["JournalStuck"]
+    );
 }
 
 async fn assert_only_stuck_during(fault: Plan) {

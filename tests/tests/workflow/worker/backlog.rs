@@ -85,7 +85,7 @@ async fn an_old_journal_is_overtaken_by_only_a_few_attempts_in_each_slot() {
     settle().await;
     start_many(&front, "new", 500).await;
     let _worker = shop.worker();
-    shop.provider.wait_for_calls("charge", 2 * 16).await;
+    shop.provider.wait_for_calls("charge", 2 + 2 * 16).await;
     let calls = shop.provider.log();
     let old = calls
         .iter()

@@ -7,10 +7,10 @@ use idempotent_runtime::{
     testing::{Fault, Operation},
 };
 use idempotent_tests::{
-    provider::Plan,
+    provider::{Plan, is_refused},
     shop::{
         Replica, Shop, ShopVersion,
-        checkout::{Checkout, SHIPPED},
+        checkout::{Checkout, NOT_PAID, SHIPPED},
         waiting::{HOUR, MINUTE, SECOND, settle},
     },
 };
@@ -39,6 +39,17 @@ fn place_of(shop: &Shop, order: &str) -> usize {
     place.unwrap()
 }
 
+const FAILING_CALLS: usize = 30;
+
+/// Leaves so many calls that stay in doubt that one of them always waits for a turn.
+pub(super) async fn leave_failing_calls(shop: &Shop, front: &Replica) {
+    for order in (0..FAILING_CALLS).map(|number| format!("poison{number}")) {
+        let charge = format!("charge {order}");
+        shop.provider.always(&charge, Plan::ServerError);
+        assert_eq!(front.pay(&order).await, "502 workflow-failed");
+    }
+}
+
 async fn open_journals(replica: &Replica) -> usize {
     replica
         .runtime
@@ -62,6 +73,56 @@ async fn a_backlog_keeps_to_the_rate_and_uses_all_of_it() {
         assert_eq!(most_within(&shop, SECOND), rate);
         assert_eq!(open_journals(&worker).await, 0);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_period_has_more_attempts_than_the_rate_allows() {
+    for (attempts, period) in [(15, SECOND), (25, SECOND), (101, SECOND), (1, SECOND / 100)] {
+        let shop = with_rate(attempts, period);
+        start_many(&shop.front(), "job", 250).await;
+        let _worker = shop.worker();
+        sleep(MINUTE).await;
+        assert_eq!(shop.provider.calls("charge"), 250);
+        let most = u32::try_from(most_within(&shop, period)).unwrap();
+        assert!(
+            (attempts * 9 / 10..=attempts).contains(&most),
+            "{most} of {attempts}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_call_is_not_skipped_because_of_the_backlog() {
+    let shop = with_rate(1, SECOND).with_script(async |mut attempt| {
+        let charge = attempt.call("charge").no_effect_if(is_refused);
+        let charged = charge.skip_after(MINUTE).await?;
+        Ok(if charged.is_ok() { SHIPPED } else { NOT_PAID })
+    });
+    let front = shop.front();
+    start_many(&front, "first", 1).await;
+    settle().await;
+    start_many(&front, "job", 200).await;
+    shop.provider.next("charge first0", Plan::RefuseConnection);
+    let _worker = shop.worker();
+    sleep(5 * MINUTE).await;
+    assert_eq!(front.ended("first0").await, SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn journals_that_this_version_cannot_read_do_not_stop_the_backlog() {
+    let shop = with_rate(1, 30 * SECOND);
+    let newer = shop.with_version(ShopVersion::Coupons).front();
+    newer
+        .fail_at("charge", "newer", Plan::RefuseConnection)
+        .await;
+    sleep(MINUTE).await;
+    let front = shop.front();
+    leave_failing_calls(&shop, &front).await;
+    start_many(&front, "job", 5).await;
+    let _worker = shop.worker();
+    sleep(2 * HOUR).await;
+    assert_eq!(shop.provider.calls("charge newer"), 1);
+    assert_eq!(open_journals(&front).await, FAILING_CALLS + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,15 +243,11 @@ async fn a_woken_wait_goes_first_whichever_replica_has_woken_it() {
 async fn calls_that_stay_in_doubt_do_not_starve_the_backlog() {
     let shop = with_rate(1, MINUTE);
     let front = shop.front();
-    for order in (0..30).map(|number| format!("poison{number}")) {
-        let charge = format!("charge {order}");
-        shop.provider.always(&charge, Plan::ServerError);
-        assert_eq!(front.pay(&order).await, "502 workflow-failed");
-    }
+    leave_failing_calls(&shop, &front).await;
     start_many(&front, "job", 5).await;
     let _worker = shop.worker();
     sleep(2 * HOUR).await;
-    assert_eq!(open_journals(&front).await, 30);
+    assert_eq!(open_journals(&front).await, FAILING_CALLS);
 }
 
 #[tokio::test(start_paused = true)]

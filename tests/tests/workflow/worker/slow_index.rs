@@ -162,6 +162,19 @@ async fn most_polls_leave_out_the_old_entries_and_a_due_journal_waits_for_one_po
 }
 
 #[tokio::test(start_paused = true)]
+async fn early_polls_bring_no_further_slow_scans() {
+    let (index, shop) = shop_with_snapshot(HOUR);
+    let (front, _worker) = (shop.front(), shop.worker());
+    for order in 0..600 {
+        front.start(&order.to_string()).await;
+        sleep(SECOND / 10).await;
+    }
+    let times = index.query_times.lock();
+    let slow = times.iter().filter(|time| **time > SECOND / 100).count();
+    assert!(times.len() > 100 && slow <= 3, "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_journal_that_appears_behind_the_last_poll_waits_for_two_minutes_and_one_poll() {
     for interval in [5 * SECOND, MINUTE, HOUR] {
         let (index, shop) = shop_with_snapshot(HOUR);
