@@ -29,7 +29,10 @@ const CHUNKS: usize = 32;
 
 fn main() {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    if arguments.iter().any(|arg| arg == "--test" || arg == "--list") {
+    if arguments
+        .iter()
+        .any(|arg| arg == "--test" || arg == "--list")
+    {
         return;
     }
     let filter = arguments.iter().find(|arg| !arg.starts_with('-'));
