@@ -1,4 +1,4 @@
-//! The recipes of the guide as a service: three webhooks, a nightly job and a checkout.
+//! The samples of the guide as a service: three webhooks, a nightly job and a checkout.
 //!
 //! These commands start it on port 3000, and it prints requests to try:
 //!

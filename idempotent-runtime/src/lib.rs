@@ -73,7 +73,7 @@
 //! | retry after a 2xx | The original response is replayed for 24 hours: the same status, body and headers such as `Location`, but no `Set-Cookie`. |
 //! | retry after a 2xx larger than 1 MiB | The response was too large to store, so the retry gets a 409 saying that the request has already taken effect. This 409 is final, so the client must stop retrying. |
 //! | retry after a non-2xx | **The handler runs again**, so don't return an error after a write. |
-//! | retry after `Err(String)` | Axum sends this error as a 200, but the library sees the `Err` in the handler's declared `Result`, so the handler runs again. With `transaction`, the client gets a 500 instead. |
+//! | retry after `Err(String)` | Axum sends this error as a 200. The handler runs again only if the library [can see the `Err`][Errors without a status], so give each error a status. |
 //! | duplicate while the original is still running | The duplicate waits for the original response, or gets a 409 after five seconds (31 for a workflow). |
 //! | same key, different payload (compared byte for byte) | The request gets a 422. |
 //! | the store is down | A request with a key gets a 503, and the handler doesn't run. |
@@ -101,7 +101,7 @@
 //! | change a default for all handlers | [`Settings`] |
 //! | protect a handler that you can't change | [`IdempotencyLayer`] |
 //! | protect a gRPC method, an MCP tool or a GraphQL mutation | [`handle_rpc`](IdempotencyRuntime::handle_rpc) |
-//! | run a job only once on all replicas | [`once`](IdempotencyRuntime::once) |
+//! | run a job, or work that must follow a write | [Background work](guide::background) |
 //! | look up a term, or anything else | the [glossary](guide::glossary) and the [guide] |
 //!
 //! The `idempotent` crate on crates.io is an unrelated project.
@@ -126,7 +126,7 @@
 //! | `encryption` | `RuntimeBuilder::encryption`: [encrypts](guide::encryption) stored responses and workflows |
 //! | `client` | the `client` module: `reqwest` middleware that retries with the same key, and requests that you can save and send again after a restart |
 //! | `workflow` | the `workflow` module and option: [multi-step operations](guide::workflows) that finish even after a crash. Enables `operator` |
-//! | `operator` | the `operator` module: a Rust API to look up keys, delete stored responses, resolve requests whose [outcome is unknown](guide::recipes#unknown-outcomes), and manage workflows |
+//! | `operator` | the `operator` module: a Rust API to look up keys, delete stored responses, resolve requests whose [outcome is unknown](guide::guarantees#unknown-outcomes), and manage workflows |
 //! | `admin` | the `admin` module: [web pages and a JSON API](guide::admin) for operators. Enables `operator` |
 //! | `testing` | the `testing` module: a check that a route is idempotent, a test suite for custom stores, and a store that fails on demand. With `postgres`, it can also check that a handler's writes commit together with its response. With `workflow`, it can crash a workflow at each step |
 //! | `opentelemetry-0_33` | propagation of the [trace context](guide::traces) from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
@@ -134,17 +134,18 @@
 //! | `axum-extra-0_12` | support for `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
 //!
 //! [draft]: https://datatracker.ietf.org/doc/html/draft-ietf-httpapi-idempotency-key-header-09
-//! [Callers]: guide::settings#callers
+//! [Callers]: guide::callers
 //! [Database write]: guide::production#write-to-your-database
+//! [Errors without a status]: macro@idempotent#errors-without-a-status
 //! [Guarantees]: guide::guarantees
-//! [Guests]: guide::settings#guests
+//! [Guests]: guide::callers#guests
 //! [JavaScript module]: guide::web_module
 //! [Options]: macro@idempotent#options
 //! [Payout]: guide::production#call-a-payment-provider
 //! [Stall]: guide::guarantees#a-stall-of-the-store
 //! [Transactions]: guide::transactions
 //! [Webhook]: guide::production#receive-a-webhook
-//! [Work after the commit]: guide::transactions#work-after-the-commit
+//! [Work after the commit]: guide::background#work-after-the-commit
 //! [Writing a client]: guide::clients
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -247,7 +248,23 @@ mod detached;
 mod clock;
 mod random;
 
-pub use idempotent_macros::{idempotent, non_idempotent};
+// The attribute's text stays in the macros' crate, because rust-analyzer's hover ignores the
+// documentation of a re-export. That crate cannot name the guide, so it links to docs.rs. Rustdoc
+// puts these definitions first, and uses them instead.
+/// [approaches]: guide::transactions#choose-an-approach
+/// [glossary]: guide::glossary
+/// [guests]: guide::callers#guests
+/// [openapi_page]: guide::openapi
+/// [own_transaction_page]: guide::own_transaction
+/// [own_wait]: guide::own_transaction#what-it-costs
+/// [payments]: guide::payments
+/// [rejected_types]: guide::every_route#return-types-that-the-compiler-rejects
+/// [tenants]: guide::tenants#all-tenants-share-the-librarys-tables
+/// [transaction_limits]: guide::transactions#limits
+/// [workflows]: guide::workflows
+///
+pub use idempotent_macros::idempotent;
+pub use idempotent_macros::non_idempotent;
 
 /// Put this attribute on your implementations of [`Store`](store::Store) and the other async
 /// traits of this crate.

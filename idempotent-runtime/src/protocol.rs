@@ -57,7 +57,7 @@ pub struct Protocol {
 
 impl Protocol {
     /// The rules of the Agentic Commerce Protocol, revision 2026-04-17, from section 6 of its RFC
-    /// about checkouts. The [guide](crate::guide::settings#protocols) lists them.
+    /// about checkouts. The [guide](crate::guide::errors#protocols) lists them.
     ///
     /// This preset turns on [`keys_per_path`](Self::keys_per_path), which changes how keys are
     /// stored. If you switch a running service to it, retries of earlier requests run again, as
@@ -101,7 +101,7 @@ impl Protocol {
 
     /// The rules of the Universal Commerce Protocol, revision 2026-04-08, from its REST binding for
     /// checkouts and the section "Replay Protection" of its page about signatures. The
-    /// [guide](crate::guide::settings#protocols) lists them. The protocol recommends a `retention`
+    /// [guide](crate::guide::errors#protocols) lists them. The protocol recommends a `retention`
     /// of 48 hours, which you must set yourself.
     ///
     /// This function keeps following that revision. A later revision with incompatible rules will

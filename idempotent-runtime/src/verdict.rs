@@ -35,7 +35,7 @@ pub enum Verdict {
     /// unknown outcome. After `Release`, each retry calls that service again, so read
     /// [which key the handler must send](crate::guide::existing_service#checklist).
     Release,
-    /// The [outcome is unknown](crate::guide::recipes#unknown-outcomes), for example after a
+    /// The [outcome is unknown](crate::guide::guarantees#unknown-outcomes), for example after a
     /// timeout, a broken connection or a payment provider's 5xx. The store keeps a record of this
     /// for a week. Meanwhile, retries get a 409 until an operator
     /// [decides](crate::operator::OperatorHandle::decide) the outcome, which needs the `operator`

@@ -73,15 +73,10 @@ struct Workflows;
 #[doc = include_str!("../../idempotent-runtime/src/guide/workflow_reference.md")]
 struct WorkflowReference;
 
-/// Compiles the job of the guide's page about payments.
+/// Compiles the examples of the guide's page about background work.
 #[cfg(doctest)]
-#[doc = include_str!("../../idempotent-runtime/src/guide/payments.md")]
-struct Payments;
-
-/// Compiles the recipes of the guide.
-#[cfg(doctest)]
-#[doc = include_str!("../../idempotent-runtime/src/guide/recipes.md")]
-struct Recipes;
+#[doc = include_str!("../../idempotent-runtime/src/guide/background.md")]
+struct Background;
 
 /// Runs the examples of the guide's page about OpenAPI.
 #[cfg(all(doctest, feature = "servers"))]

@@ -65,14 +65,11 @@ pub mod clients {}
 pub mod web_module {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[doc = include_str!("settings.md")]
-pub mod settings {}
+#[doc = include_str!("callers.md")]
+pub mod callers {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(
-    any(not(doctest), all(feature = "postgres", feature = "workflow")),
-    doc = include_str!("transactions.md")
-)]
+#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("transactions.md"))]
 pub mod transactions {}
 
 #[doc = include_str!("rustdoc_links.txt")]
@@ -96,32 +93,20 @@ pub mod workflow_reference {}
 pub mod workflow_guarantees {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[doc = include_str!("workflow_errors.md")]
-pub mod workflow_errors {}
-
-#[doc = include_str!("rustdoc_links.txt")]
-#[doc = include_str!("workflow_testing.md")]
-pub mod workflow_testing {}
-
-#[doc = include_str!("rustdoc_links.txt")]
-#[doc = include_str!("workflow_recipes.md")]
-pub mod workflow_recipes {}
-
-#[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(not(doctest), doc = include_str!("payments.md"))]
+#[doc = include_str!("payments.md")]
 pub mod payments {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("background.md"))]
+pub mod background {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(any(not(doctest), all(feature = "messages", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[doc = include_str!("message_recipes.md")]
-pub mod message_recipes {}
-
-#[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(not(doctest), doc = include_str!("recipes.md"))]
-pub mod recipes {}
+#[doc = include_str!("webhooks.md")]
+pub mod webhooks {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("streaming.md")]

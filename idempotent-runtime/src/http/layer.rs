@@ -143,7 +143,7 @@ impl IdempotencyLayer {
 
     /// Treats all clients as one caller, and requires each key to be a random UUID. Anybody who
     /// knows a key can then get its response, so the key is a secret: see the guide on
-    /// [guests](crate::guide::settings#guests).
+    /// [guests](crate::guide::callers#guests).
     pub fn shared_scope(mut self) -> Self {
         self.options.shared_scope = true;
         self
@@ -201,7 +201,7 @@ impl IdempotencyLayer {
     /// if it is safe to run such a handler again. Any other 5xx can hide an effect too, if the
     /// handler returns it after a failed call or write. Such a handler must return
     /// [`Verdict::OutcomeUnknown`] itself: see
-    /// [unknown outcomes](crate::guide::recipes#unknown-outcomes).
+    /// [unknown outcomes](crate::guide::guarantees#unknown-outcomes).
     ///
     /// Do not return `OutcomeUnknown` for every 5xx. That blocks the key after a harmless 503, and
     /// if you reuse the function for a handler with `transaction`, this verdict commits the writes

@@ -151,7 +151,7 @@ impl Caller {
     ///
     /// **Do not use this behind a proxy.** If the proxy adds no such header, all its clients count
     /// as one caller. Use [`subject`](Self::subject), or see the guide on
-    /// [guests](crate::guide::settings#guests). A client that retries from another network counts
+    /// [guests](crate::guide::callers#guests). A client that retries from another network counts
     /// as a new caller, so its request runs again.
     #[must_use]
     pub fn peer() -> Self {
@@ -201,7 +201,7 @@ impl Caller {
     ///
     /// If either is [`shared`](Self::shared), [`build`](crate::RuntimeBuilder::build) returns an
     /// error, because different callers would get each other's responses. See the guide on
-    /// [guests](crate::guide::settings#guests).
+    /// [guests](crate::guide::callers#guests).
     #[must_use]
     pub fn or(mut self, other: Self) -> Self {
         self.sources.extend(other.sources);

@@ -131,7 +131,7 @@ impl RuntimeBuilder {
     ///
     /// **[`Verdict::OutcomeUnknown`] commits a handler's transaction,** even if the handler has
     /// made only half of its writes. So do not return it for every 5xx. Let the handler return it
-    /// after [a call whose outcome is unknown](crate::guide::recipes#unknown-outcomes).
+    /// after [a call whose outcome is unknown](crate::guide::guarantees#unknown-outcomes).
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict};

@@ -28,7 +28,7 @@ const WRITE_METHODS: [&str; 4] = ["POST", "PUT", "PATCH", "DELETE"];
 ///
 /// The check does not show that the caller is known or that the response is stored:
 /// [`assert_idempotent`](super::assert_idempotent) checks that for one route. It also passes for a
-/// webhook whose attribute lacks the [`key` option](crate::guide::recipes#webhooks), although each
+/// webhook whose attribute lacks the [`key` option](crate::guide::webhooks), although each
 /// delivery then runs the handler.
 ///
 /// ```

@@ -27,7 +27,7 @@ use crate::{
 impl<DB: Database> Tx<DB> {
     /// Starts `workflow` if, and only if, this transaction commits (feature `workflow`).
     ///
-    /// Use it for [work that must follow your writes](crate::guide::transactions#work-after-the-commit)
+    /// Use it for [work that must follow your writes](crate::guide::background#work-after-the-commit)
     /// even after a crash, such as an email. The background worker begins the workflow right after
     /// the commit. Nobody waits for the workflow, or gets its response.
     ///

@@ -198,6 +198,62 @@ fn each_link_of_the_guide_leads_to_the_same_page_in_rustdoc() {
     }
 }
 
+/// The Rust files and the expected compile errors in this folder and below it.
+fn sources(folder: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).expect("a folder") {
+        let path = entry.expect("an entry").path();
+        let extension = path.extension().unwrap_or_default();
+        if path.is_dir() && !path.ends_with("target") {
+            found.extend(sources(&path));
+        } else if extension == "rs" || extension == "stderr" {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// Rustdoc checks neither the anchor of a link, nor a page that an error or a log line names.
+#[test]
+fn each_page_and_heading_that_the_source_names_exists() {
+    let index = Page::read(&workspace().join(GUIDE).join("README.md"));
+    let folders = ["idempotent-macros", "idempotent-runtime", "ui-tests"];
+    let files = folders.map(|folder| sources(&workspace().join(folder)));
+    let (mut names, mut broken) = (0, Vec::new());
+    for file in files.concat() {
+        let code = fs::read_to_string(&file).expect("a file");
+        for rest in code.split("guide::").skip(1) {
+            let is_end = |letter: char| !letter.is_alphanumeric() && !"_-#".contains(letter);
+            let name = rest.split(is_end).next().unwrap_or_default();
+            let (page, anchor) = name.split_once('#').unwrap_or((name, ""));
+            if !index.resolves(&format!("{page}.md#{anchor}")) {
+                broken.push(format!("{}: {name}", file.display()));
+            }
+            names += 1;
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+    assert!(names > 100, "only {names} names found");
+}
+
+#[test]
+fn each_link_of_the_attribute_leads_to_the_same_page_from_its_re_export() {
+    const DOCS: &str = "https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/";
+    let attribute = Page::read(&workspace().join("idempotent-macros/src/idempotent.md"));
+    let re_export = include_str!("../../../idempotent-runtime/src/lib.rs");
+    let mut links = 0;
+    for (label, target) in attribute.definitions() {
+        let Some(page) = target.strip_prefix(DOCS) else {
+            continue;
+        };
+        let page = page.replace("/index.html", "");
+        let definition = format!("/// [{label}]: guide::{page}\n");
+        assert!(re_export.contains(&definition), "add {definition}");
+        links += 1;
+    }
+    assert!(links > 5, "only {links} links found");
+}
+
 #[test]
 fn the_index_links_each_page_of_the_guide() {
     let guide = workspace().join(GUIDE);
