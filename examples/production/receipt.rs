@@ -1,5 +1,7 @@
 //! Sends the receipt of an order, after the order has committed.
 
+use std::time::Duration;
+
 use idempotent_runtime::{
     BoxError,
     workflow::{CallSafety, Steps, Workflow},
@@ -22,16 +24,17 @@ impl Workflow for SendReceipt {
 
     async fn run(self, mailer: &Provider, steps: &mut Steps) -> Result<(), BoxError> {
         let mail = json!({ "customer": self.customer, "order": self.order });
-        let send = async |key: String| match mailer.post(&key, &mail).await {
-            // No retry can repair a wrong address.
-            Err(error) if has_status(&error, &[400, 422]) => {
-                tracing::warn!(self.order, "the mail service has rejected a receipt");
-                Ok(())
-            }
-            answer => answer.map(drop),
-        };
-        // If the mail service ignores the key, a crash or a timeout can send the receipt twice.
-        let safety = CallSafety::SafeToRepeat;
-        Ok(steps.call("send", &mail, safety, send).await?)
+        let send = async |key: String| mailer.post(&key, &mail).await.map(drop);
+        let sent = steps
+            // If the mail service ignores the key, a crash or a timeout can send the receipt twice.
+            .call("send", &mail, CallSafety::SafeToRepeat, send)
+            // The cause may be a wrong address, or a broken template that you can still repair.
+            .no_effect_if(|error| has_status(error, &[400, 422]))
+            .skip_after(Duration::from_hours(72))
+            .await?;
+        if sent.is_err() {
+            tracing::error!(self.order, "a receipt was not sent");
+        }
+        Ok(())
     }
 }

@@ -6,6 +6,7 @@ use axum::{Extension, Router, body::Body, extract::Request};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use idempotent_runtime::{
     IdempotencyRuntime,
+    operator::JournalFilter,
     testing::{assert_atomic, assert_idempotent, finish_workflows},
 };
 use idempotent_tests::{
@@ -164,13 +165,22 @@ async fn a_receipt_outlasts_a_broken_mail_service_and_is_sent_once() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_receipt_for_a_wrong_address_ends() {
+async fn a_rejected_receipt_is_sent_once_the_cause_is_repaired() {
     let shop = Shop::new().await;
     let runtime = shop.runtime().await;
     shop.mailer.answer(Answer::Reject(422));
     let order = shop.post("/orders", "first", r#"{"item":"tea"}"#);
     send(&shop.app(&runtime), order).await.assert_fresh(201);
+    let operator = runtime.operator();
+    let has_failed = async || {
+        let open = operator.journals(&JournalFilter::new()).await.unwrap();
+        open.journals[0].workflow.as_ref().unwrap().failed_attempts > 0
+    };
+    eventually("the mail service rejects the receipt", has_failed).await;
+
+    shop.mailer.answer(Answer::Accept("sent"));
     finish_workflows(&runtime).await;
+    assert_eq!(shop.mailer.requests("sent").len(), 1);
 }
 
 #[tokio::test]

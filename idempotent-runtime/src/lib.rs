@@ -70,9 +70,9 @@
 //!
 //! | situation | result |
 //! |---|---|
-//! | retry after a 2xx | The original response is replayed for 24 hours: the same status, body and headers such as `Location`, but no `Set-Cookie`. |
+//! | retry after a 2xx | The original response is replayed for 24 hours (a week for a webhook or a workflow): the same status, body and headers such as `Location`, but no `Set-Cookie`. |
 //! | retry after a 2xx larger than 1 MiB | The response was too large to store, so the retry gets a 409 saying that the request has already taken effect. This 409 is final, so the client must stop retrying. |
-//! | retry after a non-2xx | **The handler runs again**, so don't return an error after a write. |
+//! | retry after a non-2xx | **The handler runs again**, so don't return an error after a write. The final response of a workflow is replayed whatever its status. |
 //! | retry after `Err(String)` | Axum sends this error as a 200. The handler runs again only if the library [can see the `Err`][Errors without a status], so give each error a status. |
 //! | duplicate while the original is still running | The duplicate waits for the original response, or gets a 409 after five seconds (31 for a workflow). |
 //! | same key, different payload (compared byte for byte) | The request gets a 422. |
