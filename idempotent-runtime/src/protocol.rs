@@ -174,7 +174,7 @@ impl Protocol {
         let mut problems = Vec::new();
         if let Some(required) = &self.replay_header {
             let chosen = mem::replace(&mut settings.replay_header, required.clone());
-            if settings.is_chosen("replay_header") && chosen != required {
+            if settings.chosen.replay_header && chosen != required {
                 problems.push(format!(
                     "`replay_header` is `{chosen}`, but the protocol requires `{required}`: remove \
                      the setting"

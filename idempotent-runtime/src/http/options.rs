@@ -126,7 +126,7 @@ impl Options<'_> {
         let needs_protection = self.required || is_argument;
         let lease = match self.lease {
             Some(lease) => lease,
-            None if self.own_transaction && !settings.is_chosen("lease") => OWN_TRANSACTION_LEASE,
+            None if self.own_transaction && !settings.chosen.lease => OWN_TRANSACTION_LEASE,
             None => settings.lease,
         };
         Policy {
@@ -139,8 +139,8 @@ impl Options<'_> {
             lease,
             wait: match self.wait {
                 Some(wait) => wait,
-                None if self.own_transaction && !settings.is_chosen("wait") => OWN_TRANSACTION_WAIT,
-                None if self.workflow && !settings.is_chosen("wait") => {
+                None if self.own_transaction && !settings.chosen.wait => OWN_TRANSACTION_WAIT,
+                None if self.workflow && !settings.chosen.wait => {
                     (lease + WORKFLOW_WAIT_MARGIN).min(*WAIT_BOUNDS.end())
                 }
                 None => settings.wait,
