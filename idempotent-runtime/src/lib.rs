@@ -314,7 +314,7 @@ pub mod __private {
     pub use crate::__idempotent_workflow as workflow;
     pub use crate::http::{
         FromArguments, HandlerCall, Options, ResultKind, TransactionContext, VerdictRule, Via,
-        generated::{argument_values, handler_bounds},
+        macro_support::{argument_values, handler_bounds},
     };
     #[cfg(feature = "_sql")]
     pub use crate::http::{IsTx, PendingTx};

@@ -17,7 +17,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use super::{
     Idempotent, Options, VerdictRule,
     extract::Key,
-    generated::{FromArguments, HandlerCall},
+    macro_support::{FromArguments, HandlerCall},
     request::KeyedRequest,
     returned::{ResultKind, Returned},
     run::{
@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     engine::{self, KeyHolder, StoreClaim},
+    key::Subject,
     openapi::OptionalKey,
     telemetry::warnings::HandlerId,
     transaction::{DynOpenTransaction, TransactionOptions},
@@ -178,17 +179,6 @@ impl Start {
         values: FromArguments,
         context: Option<TransactionContext>,
     ) -> Option<Self> {
-        Self::try_new(options, key, values, context)
-            .unwrap_or_else(|rejected| Some(Self::Rejected(Box::new(rejected))))
-    }
-
-    /// Returns an error response if the handler must not run.
-    fn try_new(
-        options: &Options<'_>,
-        key: Key,
-        values: FromArguments,
-        context: Option<TransactionContext>,
-    ) -> Result<Option<Self>, Response> {
         let FromArguments {
             subject,
             key: argument,
@@ -200,12 +190,28 @@ impl Start {
                 changes_role: options.changes_role,
             });
         }
-        let Some(mut keyed) = key.resolve(options, argument, compared)? else {
-            return Ok(context.map(|context| Self::Transaction {
-                context,
-                verdict_rule: options.verdict.clone(),
-            }));
+        let start = match key.resolve(options, argument, compared) {
+            Ok(Some(keyed)) => Self::with_key(options, keyed, subject.as_ref(), context),
+            Ok(None) => return context.map(|context| Self::without_key(options, context)),
+            Err(response) => Err(response),
         };
+        Some(start.unwrap_or_else(|response| Self::Rejected(Box::new(response))))
+    }
+
+    fn without_key(options: &Options<'_>, context: TransactionContext) -> Self {
+        Self::Transaction {
+            context,
+            verdict_rule: options.verdict.clone(),
+        }
+    }
+
+    /// Returns an error response if the handler must not run.
+    fn with_key(
+        options: &Options<'_>,
+        mut keyed: Box<KeyedRequest>,
+        subject: Option<&Subject>,
+        context: Option<TransactionContext>,
+    ) -> Result<Self, Response> {
         let transaction = context.map(|context| context.transaction);
         let holder: Arc<dyn KeyHolder> = match transaction.clone() {
             Some(transaction) => transaction,
@@ -215,12 +221,12 @@ impl Start {
             }
             None => Arc::new(StoreClaim),
         };
-        let request = keyed.identify(options, subject.as_ref(), holder)?;
-        Ok(Some(Self::Keyed {
+        let request = keyed.identify(options, subject, holder)?;
+        Ok(Self::Keyed {
             request,
             keyed,
             transaction,
-        }))
+        })
     }
 
     fn run(self, handler: BoxedHandler) -> BoxFuture<'static, Response> {

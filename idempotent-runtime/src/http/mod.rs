@@ -15,7 +15,7 @@ mod transaction;
 #[cfg(feature = "workflow")]
 mod workflow;
 mod future;
-pub(crate) mod generated;
+pub(crate) mod macro_support;
 mod run;
 mod returned;
 mod resolve;
@@ -48,8 +48,8 @@ pub use self::{
     extract::{Idempotent, Via},
     finish_request::{FinishRequestFuture, FinishRequestLayer, FinishRequestService},
     future::{HandlerFuture, HandlerResponse},
-    generated::{FromArguments, HandlerCall},
     layer::{IdempotencyLayer, IdempotencyService, ResponseFuture},
+    macro_support::{FromArguments, HandlerCall},
     options::Options,
     returned::ResultKind,
     run::TransactionContext,

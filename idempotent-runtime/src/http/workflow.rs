@@ -16,7 +16,7 @@ use super::{
     Idempotent, Options,
     extract::Key,
     future::HandlerResponse,
-    generated::{FromArguments, HandlerCall},
+    macro_support::{FromArguments, HandlerCall},
     problem::Problem,
     replay::replay,
     request::KeyedRequest,

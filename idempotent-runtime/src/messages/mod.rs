@@ -49,7 +49,7 @@ mod raw_message;
 mod relay;
 pub(crate) mod outbox;
 mod consumer;
-mod database;
+mod table_access;
 #[cfg(feature = "opentelemetry-0_33")]
 mod trace_context;
 mod message;

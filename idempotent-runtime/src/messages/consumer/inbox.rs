@@ -15,9 +15,9 @@ use crate::{
     },
     error::{Error, ErrorKind},
     messages::{
-        database::{Database, Statement, Value, statement},
         message::{Message, check_name},
         outcome::{Failure, Outcome},
+        table_access::{Statement, TableAccess, Value, statement},
     },
     settings::{IsolationLevel, MessageBusSettings, in_bounds},
     telemetry::background::BackgroundTask,
@@ -93,7 +93,7 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 /// another partition.
 #[derive(Debug)]
 pub struct Inbox<DB: SqlDatabase> {
-    database: Arc<Database<DB>>,
+    database: Arc<TableAccess<DB>>,
     /// The name of the consumer.
     pub(in crate::messages) consumer: String,
     is_enabled: bool,
@@ -174,7 +174,11 @@ impl<DB: SqlDatabase> Inbox<DB> {
         check_name("name of the consumer", consumer)
             .map_err(|failure| Error::new(ErrorKind::Configuration, failure.to_string()))?;
         Ok(Self {
-            database: Arc::new(Database::new(pool, SqlTable::new::<DB>(&SCHEMA, table)?, 0)),
+            database: Arc::new(TableAccess::new(
+                pool,
+                SqlTable::new::<DB>(&SCHEMA, table)?,
+                0,
+            )),
             consumer: consumer.to_owned(),
             is_enabled: true,
             handler_timeout: MAX_HANDLER_TIMEOUT,

@@ -11,8 +11,8 @@ use crate::{
     database::SqlDatabase,
     error::{Error, ErrorKind, describe_json_error},
     messages::{
-        database::{Statement, Value, statement},
         outcome::Failure,
+        table_access::{Statement, Value, statement},
     },
 };
 

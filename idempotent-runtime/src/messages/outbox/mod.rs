@@ -15,9 +15,9 @@ use tokio::{runtime::Handle, sync::Notify};
 use self::local_relays::LocalRelays;
 use super::{
     consumer::inbox::Backlog,
-    database::{Database, Statement, TIMEOUT, Value, statement, within},
     message::{Event, Message},
     outcome::{Failure, Outcome},
+    table_access::{Statement, TIMEOUT, TableAccess, Value, statement, within},
 };
 use crate::{
     database::{
@@ -109,7 +109,7 @@ pub type SqliteOutbox = Outbox<sqlx::Sqlite>;
 /// ```
 #[derive(Debug)]
 pub struct Outbox<DB: SqlDatabase> {
-    pub(super) database: Arc<Database<DB>>,
+    pub(super) database: Arc<TableAccess<DB>>,
     pub(super) namespace: Namespace,
     /// Wakes the [`Relay`](super::Relay) in this process when a message is stored.
     pub(super) stored: Arc<Notify>,
@@ -143,7 +143,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// Same as [`new`](Self::new).
     pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
-        let database = Database::new(
+        let database = TableAccess::new(
             pool,
             SqlTable::new::<DB>(&SCHEMA, table)?,
             SPARE_CONNECTIONS,

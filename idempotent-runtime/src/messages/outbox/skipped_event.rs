@@ -9,7 +9,7 @@ use super::{
 use crate::{
     database::SqlDatabase,
     error::Error,
-    messages::database::{Statement, Value, statement},
+    messages::table_access::{Statement, Value, statement},
 };
 
 const EXPLAIN: Statement = statement!("explain_skipped.sql" in "sql");

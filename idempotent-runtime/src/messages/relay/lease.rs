@@ -16,10 +16,10 @@ use crate::{
     database::{Columns, FromColumns, SqlDatabase},
     error::describe_json_error,
     messages::{
-        database::{Database, Statement, Value, statement},
         message::Message,
         outbox::{MAX_BODY_SIZE, Outbox, body_too_large},
         outcome::{Failure, Outcome},
+        table_access::{Statement, TableAccess, Value, statement},
     },
     record::Token,
     telemetry::metrics,
@@ -327,7 +327,7 @@ impl<DB: SqlDatabase> Leases<DB> {
         }
     }
 
-    fn database(&self) -> &Database<DB> {
+    fn database(&self) -> &TableAccess<DB> {
         &self.outbox.database
     }
 }

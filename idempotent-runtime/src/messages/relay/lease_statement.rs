@@ -7,8 +7,8 @@ use sqlx::SqlStr;
 use crate::{
     database::{Columns, Dialect, FromColumns, SqlDatabase},
     messages::{
-        database::{Database, Statement, Value, statement},
         outcome::Failure,
+        table_access::{Statement, TableAccess, Value, statement},
     },
 };
 
@@ -29,7 +29,7 @@ pub(super) struct Leased<Row> {
 /// `SUSPECT_CRASHES`, `$8` the reason for a takeover, `$9` the maximum size of one body, `$10` the
 /// `Search::active_keys`, `$11` the `Search::oldest_messages`.
 pub(super) async fn run<DB: SqlDatabase, Row: FromColumns>(
-    database: &Arc<Database<DB>>,
+    database: &Arc<TableAccess<DB>>,
     values: &[Value<'_>],
 ) -> Result<Leased<Row>, Failure> {
     if DB::DIALECT == Dialect::Sqlite {
@@ -43,7 +43,7 @@ pub(super) async fn run<DB: SqlDatabase, Row: FromColumns>(
 }
 
 async fn run_on_sqlite<DB: SqlDatabase, Row: FromColumns>(
-    database: &Arc<Database<DB>>,
+    database: &Arc<TableAccess<DB>>,
     values: &[Value<'_>],
 ) -> Result<Leased<Row>, Failure> {
     // If the closure borrowed the database, the compiler could not prove that its future is `Send`.

@@ -1,4 +1,4 @@
-//! The tables of the inbox and the outbox, in the database of the application.
+//! Reads and writes the table of an inbox or an outbox, in the database of the application.
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Reads and writes one table. Uses the connection pool of the application.
 #[derive(Debug)]
-pub(super) struct Database<DB: SqlDatabase> {
+pub(super) struct TableAccess<DB: SqlDatabase> {
     pub(super) pool: DB::Pool,
     pub(super) table: SqlTable,
     purge_limit: PurgeLimit,
 }
 
-impl<DB: SqlDatabase> Database<DB> {
+impl<DB: SqlDatabase> TableAccess<DB> {
     /// While the pool is full, statements outside of a transaction may open `spare` connections.
     pub(super) fn new(pool: Pool<DB>, table: SqlTable, spare: u32) -> Self {
         let for_batches = 0;
