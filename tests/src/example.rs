@@ -46,6 +46,7 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         .args(["--bin", "card-payment", "--bin", "production"])
         .args(["--bin", "stripe-shop", "--bin", "generic"])
         .args(["--bin", "browser", "--bin", "streaming"])
+        .args(["--bin", "outbox"])
         .current_dir(workspace())
         .stderr(Stdio::inherit())
         .output()

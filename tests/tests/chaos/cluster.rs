@@ -1,4 +1,4 @@
-//! A Redis server, and replicas of the example `orders`. Each replica reaches Redis through its own
+//! A Redis server, and replicas of the fixture `orders`. Each replica reaches Redis through its own
 //! proxy.
 
 use std::{

@@ -1,4 +1,4 @@
-//! Random faults: replicas of the example `orders` share a Redis server. They are killed, frozen
+//! Random faults: replicas of the fixture `orders` share a Redis server. They are killed, frozen
 //! and disconnected while clients send duplicates.
 //!
 //! `CHAOS_SEED=n` repeats the faults of an earlier run. `CHAOS_OPERATIONS=n` continues until the

@@ -1,4 +1,4 @@
-//! The example `orders` with a database: its process is killed and started again.
+//! The fixture `orders` with a database: its process is killed and started again.
 
 use idempotent_tests::{
     example::{Orders, is_replay, run},

@@ -9,6 +9,7 @@
 mod first_service;
 mod hello;
 mod first_workflow;
+mod outbox;
 mod demos;
 mod browser;
 mod existing_service;

@@ -1,4 +1,4 @@
-//! The example `orders`: requests over HTTP, the command line, and signals.
+//! The fixture `orders`: requests over HTTP, the command line, and signals.
 
 use std::{collections::HashSet, fs, net::TcpListener, process::Command, time::Duration};
 
@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::{task::JoinSet, time::sleep};
 
-/// A new user runs `hello` and `orders` first, so they must build quickly.
+/// A new user begins with a program like `hello` or `orders`, so these must build quickly.
 #[test]
 fn the_first_build_has_at_most_120_crates() {
     let output = Command::new(env!("CARGO"))

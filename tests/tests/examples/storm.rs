@@ -1,4 +1,4 @@
-//! The example `orders` with `--storm`: it sends duplicates to running services.
+//! The fixture `orders` with `--storm`: it sends duplicates to running services.
 
 use std::{process::Output, thread};
 

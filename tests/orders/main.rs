@@ -1,4 +1,5 @@
-//! A shop whose clients may send an order twice: `cargo run -p orders`.
+//! A shop whose clients may send an order twice, which the tests run as a separate process. To try
+//! it yourself, begin with `cargo run -p orders -- --help`.
 //!
 //! Read [`orders`] first: its handlers have `#[idempotent]`. [`serve`] and [`with_store`]
 //! below build the runtime. [`durable`] has the same handlers with a database, where an order and
