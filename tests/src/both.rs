@@ -10,6 +10,7 @@
 )]
 macro_rules! on_both {
     ($($(#[$on_sqlite:meta])* $test:ident)*) => {
+        #[cfg(feature = "much-time")]
         mod postgres {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

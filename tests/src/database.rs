@@ -37,6 +37,7 @@ macro_rules! databases {
     (@ $promise:ident $($test:ident)::+, $database:expr) => {
         mod $promise {
             #[tokio::test]
+            #[cfg(feature = "much-time")]
             #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
             async fn postgres() {
                 $($test)::+::<sqlx::Postgres>($database.await).await;

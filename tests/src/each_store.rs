@@ -2,12 +2,17 @@
 //! own. The test takes a [`Service`], or a fixture that is made from one.
 
 use futures_util::future::{LocalBoxFuture, try_join_all};
-use idempotent_runtime::{Error, MemoryStore, PostgresStore, SqliteStore, store::Store};
+#[cfg(feature = "much-time")]
+use idempotent_runtime::PostgresStore;
+use idempotent_runtime::{Error, MemoryStore, SqliteStore, store::Store};
 use tokio::runtime::Builder;
 
 #[cfg(feature = "much-time")]
-use crate::redis::{RedisCluster, RedisSentinel, RedisServer, assuming_durable};
-use crate::{postgres::PostgresDatabase, service::Service, sqlite::SqliteFile};
+use crate::{
+    postgres::PostgresDatabase,
+    redis::{RedisCluster, RedisSentinel, RedisServer, assuming_durable},
+};
+use crate::{service::Service, sqlite::SqliteFile};
 
 /// The number of replicas that have connections of their own.
 pub const REPLICAS: usize = 3;
@@ -120,6 +125,7 @@ pub fn cluster(test: Test<'_>) {
 }
 
 /// Runs the test on PostgreSQL.
+#[cfg(feature = "much-time")]
 pub fn postgres(test: Test<'_>) {
     on_server(async {
         let database = PostgresDatabase::new().await;

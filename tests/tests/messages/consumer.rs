@@ -182,7 +182,7 @@ async fn a_consumer_forgets_old_messages<DB: TestDatabase>(service: MessageServi
 
 /// The server still executes the statement, which has locked the message.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn a_statement_that_was_given_up_does_not_block_its_message() {
     let service = MessageService::postgres().await;
     let settings = MessageBusSettings::default().handler_timeout(Duration::from_secs(1));
@@ -200,7 +200,7 @@ async fn a_statement_that_was_given_up_does_not_block_its_message() {
 
 /// PostgreSQL does not notice that the machine of a consumer has died.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn a_consumer_that_is_cut_off_does_not_block_its_message() {
     let service = MessageService::postgres().await;
     let (proxy, cut_off) = proxied(&service.url, 10);
@@ -221,7 +221,7 @@ async fn a_consumer_that_is_cut_off_does_not_block_its_message() {
 
 /// PostgreSQL reports this mistake like a failure of the connection.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn a_statement_with_too_few_values_is_no_outage() {
     let service = MessageService::postgres().await;
     let consumer = Consumer::new(service.inbox().await, MessageBusSettings::default()).unwrap();

@@ -317,7 +317,7 @@ async fn a_handler_that_outlasts_the_lease_runs_once<DB: TestDatabase>(
 
 /// Not on SQLite, where the transaction of a handler makes all other writers wait.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn a_slow_handler_is_logged_and_delays_no_other_key() {
     let (log, _guard) = Log::begin();
     let service = MessageService::postgres().await;

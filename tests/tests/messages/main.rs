@@ -8,8 +8,12 @@
     reason = "a test fails by panicking"
 )]
 #![cfg_attr(
-    not(feature = "much-time"),
-    expect(dead_code, reason = "only the tests of the relay use some helpers")
+    not(feature = "servers"),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "only the tests of the relay or on PostgreSQL use some helpers"
+    )
 )]
 
 mod settings;

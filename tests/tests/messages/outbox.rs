@@ -184,7 +184,7 @@ macro_rules! order_and_event {
     };
 }
 order_and_event!(
-    #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+    #[cfg(feature = "servers")]
     an_order_and_its_event_are_one_in_postgres,
     place_in_postgres,
     Postgres,
@@ -201,7 +201,7 @@ order_and_event!(
 
 /// sqlx silently ends the whole transaction if a savepoint cannot begin.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn an_event_is_rejected_outside_of_a_transaction() {
     let service = MessageService::postgres().await;
     let mut transaction = service.begin().await;

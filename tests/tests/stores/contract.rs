@@ -10,17 +10,20 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-#[cfg(feature = "much-time")]
-use idempotent_runtime::store::RedisCache;
 use idempotent_runtime::{
-    MemoryStore, PostgresStore, SqliteStore,
+    MemoryStore, SqliteStore,
     lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
     store::{Cache, LockedStore, Store, StoreError, WhenFull},
     testing::{self, FaultyStore, LeasedStore},
 };
 #[cfg(feature = "much-time")]
-use idempotent_tests::redis::{RedisServer, assuming_durable};
-use idempotent_tests::{postgres::PostgresDatabase, sqlite::SqliteFile};
+use idempotent_runtime::{PostgresStore, store::RedisCache};
+use idempotent_tests::sqlite::SqliteFile;
+#[cfg(feature = "much-time")]
+use idempotent_tests::{
+    postgres::PostgresDatabase,
+    redis::{RedisServer, assuming_durable},
+};
 
 use crate::faulty_cache::MapCache;
 
@@ -77,6 +80,7 @@ async fn redis_cache_and_lock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "much-time")]
 async fn postgres() {
     let database = PostgresDatabase::new().await;
     PostgresStore::migrate(&database.pool(1)).await.unwrap();

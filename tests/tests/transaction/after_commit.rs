@@ -242,7 +242,7 @@ async fn the_hooks_of_a_message_run_once_and_only_after_a_commit<DB: Backend>(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn no_hook_runs_if_the_reply_to_the_commit_is_lost() {
     let server = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(server.url(), 1);

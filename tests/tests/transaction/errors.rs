@@ -78,7 +78,7 @@ async fn a_commit_after_a_server_error_is_logged_once() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn the_log_of_a_stored_error_that_cannot_commit_names_the_cure() {
     #[idempotent(transaction, verdict = always_store)]
     async fn conflict(mut tx: Tx<Postgres>) -> StatusCode {

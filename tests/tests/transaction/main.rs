@@ -6,6 +6,14 @@
     clippy::unwrap_used,
     reason = "a test fails by panicking"
 )]
+#![cfg_attr(
+    not(feature = "servers"),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "only the tests on PostgreSQL use some helpers"
+    )
+)]
 
 mod setup;
 mod outcome;
@@ -23,6 +31,7 @@ mod upload;
 mod pool;
 #[cfg(feature = "servers")]
 mod server;
+#[cfg(feature = "servers")]
 mod tenants;
 #[cfg(feature = "servers")]
 mod dead_connections;

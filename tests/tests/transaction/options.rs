@@ -149,7 +149,7 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(service: OrderServic
 
 /// The payment may have been made, although the rows of the handler are lost.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn an_unknown_outcome_stays_if_the_transaction_cannot_commit() {
     let service = OrderService::postgres().await;
     for key in ["closed", "deferred"] {
@@ -174,7 +174,7 @@ async fn killed(mut tx: Tx<Postgres>, how: String) -> StatusCode {
 
 /// The database is gone when the handler ends, so the outcome can only be stored later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+#[cfg(feature = "servers")]
 async fn an_unknown_outcome_is_stored_after_an_outage() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 2);

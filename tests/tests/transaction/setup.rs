@@ -1,7 +1,9 @@
 //! The store for transactions, and unit tests of handlers with a transaction.
 
 use axum::http::StatusCode;
-use idempotent_runtime::{Caller, IdempotencyRuntime, SqliteStore, Tx};
+use idempotent_runtime::{
+    Caller, ErrorKind, IdempotencyRuntime, SqliteStore, Tx, messages::Outbox, store::Table,
+};
 use idempotent_tests::{
     http::{
         Outcome::{Fresh, Replayed},
@@ -71,4 +73,15 @@ async fn a_store_for_transactions_needs_a_store_for_the_other_handlers() {
     let builder = IdempotencyRuntime::builder(Caller::shared()).transactions(store);
     let error = builder.build().unwrap_err().to_string();
     assert!(error.contains("add `.store(..)`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_table_in_sqlite_cannot_have_a_schema() {
+    let file = SqliteFile::new();
+    let table = Table::new("other.events").unwrap();
+    let error = Outbox::migrate_table(&file.pool(), &table)
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Configuration);
+    assert!(error.to_string().contains("has no schemas"), "{error}");
 }

@@ -10,7 +10,6 @@ use idempotent_runtime::{
     Caller, ErrorKind, IdempotencyRuntime, PostgresStore, Subject, Tx, idempotent,
     messages::{Inbox, Message, Outbox, PostgresOutbox},
     rpc::RpcError,
-    store::Table,
     transaction::IsolationLevel,
     workflow::{Steps, Workflow},
 };
@@ -189,7 +188,6 @@ impl Service {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn another_search_path_reaches_the_same_tables() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(1);
@@ -200,7 +198,6 @@ async fn another_search_path_reaches_the_same_tables() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_statement_for_another_driver_reaches_the_same_table() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -217,7 +214,6 @@ async fn the_statement_for_another_driver_reaches_the_same_table() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_tables_are_found_later_if_the_database_is_down_at_the_start() {
     let mut server = PostgresServer::start();
     Service::migrate(&server.pool(1)).await;
@@ -241,7 +237,6 @@ async fn the_tables_are_found_later_if_the_database_is_down_at_the_start() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_role_needs_no_privileges_on_our_tables_and_is_back_at_the_commit() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -256,7 +251,6 @@ async fn a_role_needs_no_privileges_on_our_tables_and_is_back_at_the_commit() {
 
 /// PostgreSQL prefers these two to its own, because their argument types match exactly.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_function_of_a_tenant_runs_in_our_statements_and_its_search_path_comes_back() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -278,7 +272,6 @@ async fn no_function_of_a_tenant_runs_in_our_statements_and_its_search_path_come
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn our_rows_are_written_with_the_role_that_a_hook_of_the_pool_sets() {
     let server = PostgresServer::start();
     let admin = server.pool(1);
@@ -298,7 +291,6 @@ async fn our_rows_are_written_with_the_role_that_a_hook_of_the_pool_sets() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_cancelled_event_leaves_the_handler_its_own_role() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -331,7 +323,6 @@ async fn a_cancelled_event_leaves_the_handler_its_own_role() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_undeclared_role_is_rolled_back_and_the_log_names_the_cure() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -359,7 +350,6 @@ async fn an_undeclared_role_is_rolled_back_and_the_log_names_the_cure() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_commit_that_a_trigger_rejects_is_logged_with_its_reason_and_no_other_advice() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -382,7 +372,6 @@ async fn a_commit_that_a_trigger_rejects_is_logged_with_its_reason_and_no_other_
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_handler_a_step_and_a_message_wait_for_a_slow_deferred_trigger() {
     let (log, _guard) = Log::begin();
     let database = PostgresDatabase::new().await;
@@ -411,7 +400,6 @@ async fn a_handler_a_step_and_a_message_wait_for_a_slow_deferred_trigger() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_handler_and_a_step_choose_their_isolation_level() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -428,7 +416,6 @@ async fn a_handler_and_a_step_choose_their_isolation_level() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_handler_chooses_its_schema_role_and_isolation_level() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;
@@ -460,7 +447,6 @@ async fn round_trips(proxy: &Proxy, service: &Service, path: &str, first: &str) 
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn only_a_change_of_the_role_costs_round_trips() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);
@@ -491,7 +477,6 @@ async fn role_of_service(database: &PostgresDatabase) -> String {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_step_of_a_service_without_other_roles_sends_no_statement_about_roles() {
     let database = PostgresDatabase::new().await;
     let role = role_of_service(&database).await;
@@ -502,7 +487,6 @@ async fn a_step_of_a_service_without_other_roles_sends_no_statement_about_roles(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_service_without_other_roles_stores_no_result_of_a_step_that_has_ended_its_transaction() {
     let database = PostgresDatabase::new().await;
     let role = role_of_service(&database).await;
@@ -519,7 +503,6 @@ async fn a_service_without_other_roles_stores_no_result_of_a_step_that_has_ended
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_step_runs_once_with_a_role_that_the_service_has_got_after_its_start() {
     let database = PostgresDatabase::new().await;
     let role = role_of_service(&database).await;
@@ -537,18 +520,6 @@ async fn a_step_runs_once_with_a_role_that_the_service_has_got_after_its_start()
 }
 
 #[tokio::test]
-async fn a_table_in_sqlite_cannot_have_a_schema() {
-    let file = idempotent_tests::sqlite::SqliteFile::new();
-    let table = Table::new("other.events").unwrap();
-    let error = Outbox::migrate_table(&file.pool(), &table)
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Configuration);
-    assert!(error.to_string().contains("has no schemas"), "{error}");
-}
-
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_rpc_has_its_own_role_and_isolation_level() {
     let (log, _guard) = Log::begin();
     let database = PostgresDatabase::new().await;
