@@ -25,14 +25,14 @@ impl Workflow for SendReceipt {
     async fn run(self, mailer: &Provider, steps: &mut Steps) -> Result<(), BoxError> {
         let mail = json!({ "customer": self.customer, "order": self.order });
         let send = async |key: String| mailer.post(&key, &mail).await.map(drop);
-        let sent = steps
+        let outcome = steps
             // If the mail service ignores the key, a crash or a timeout can send the receipt twice.
             .call("send", &mail, CallSafety::SafeToRepeat, send)
             // The cause may be a wrong address, or a broken template that you can still repair.
             .no_effect_if(|error| has_status(error, &[400, 422]))
             .skip_after(Duration::from_hours(72))
             .await?;
-        if sent.is_err() {
+        if outcome.is_err() {
             tracing::error!(self.order, "a receipt was not sent");
         }
         Ok(())

@@ -21,6 +21,7 @@ pub(crate) enum Fault {
     /// The service acts, but repeats this status for the key.
     StoreAfterEffect(StatusCode),
     /// The service answers 201, but what it has created has this status instead of "succeeded".
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the tests use this fault"))]
     Create(&'static str),
     /// The service acts, and the client times out.
     LoseReply,

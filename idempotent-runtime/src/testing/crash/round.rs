@@ -222,7 +222,7 @@ impl<W: Workflow> Round<W> {
             let is_crash = self.has_crashed() && !is_after_crash;
             let failure = failure.filter(|_| !is_crash);
             let is_waiting = failure.as_ref().is_some_and(AttemptFailure::is_waiting);
-            if let Some(AttemptFailure { kind, message, .. }) = failure {
+            if let Some(AttemptFailure { kind, message }) = failure {
                 if !is_temporary(kind) {
                     return Err(message);
                 }

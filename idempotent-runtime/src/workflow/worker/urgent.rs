@@ -47,7 +47,7 @@ struct UrgentSearch<'a> {
 
 impl UrgentSearch<'_> {
     async fn round(&mut self) -> store::Result<()> {
-        let found = Vec::from_iter(self.found.iter().copied());
+        let found: Vec<_> = self.found.iter().copied().collect();
         for keys in found.chunks(PAGE_SIZE) {
             self.continue_if_urgent(keys).await?;
         }

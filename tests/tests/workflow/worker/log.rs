@@ -97,9 +97,9 @@ async fn the_advice_comes_once_for_each_call_and_never_for_a_named_error() {
             front.fail_at(step, order, Plan::ServerError).await;
         }
     }
-    let [charge, ship] = log.with(ADVICE).try_into().unwrap();
+    let [charge, shipment] = log.with(ADVICE).try_into().unwrap();
     assert!(charge.ends_with(r#"step="charge""#), "{charge}");
-    assert!(ship.ends_with(r#"step="ship""#), "{ship}");
+    assert!(shipment.ends_with(r#"step="ship""#), "{shipment}");
     for part in [
         "prove that nothing",
         "refund",

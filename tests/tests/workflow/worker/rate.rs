@@ -130,7 +130,7 @@ async fn each_replica_has_the_whole_rate_and_stale_keys_cost_no_turn() {
     let shop = with_rate(2, SECOND);
     start_many(&shop.front(), "job", 300).await;
     let _workers = [shop.worker(), shop.worker(), shop.worker()];
-    sleep(20 * SECOND - SECOND / 4).await;
+    sleep(19 * SECOND + 3 * SECOND / 4).await;
     assert_eq!(shop.provider.calls("charge"), 3 * 2 * 20);
 }
 
