@@ -13,9 +13,10 @@ use crate::{
 };
 
 const NO_WORKER: &str = "`Tx::start` was called in a transaction that is not in the store of a \
-    runtime, so no worker would find the workflow. If it is in a store of `RuntimeBuilder::transactions`, pass that store to \
-    `RuntimeBuilder::store` instead, after reading the section on moving to another store in \
-    `guide::upgrades`. In a consumer, publish an event to the outbox instead";
+    runtime, so no worker would find the workflow. If it is in a store of \
+    `RuntimeBuilder::transactions`, pass that store to `RuntimeBuilder::store` instead, after \
+    reading the section on moving to another store in `guide::upgrades`. In a consumer, publish an \
+    event to the outbox instead";
 
 /// The workflows of one transaction. Its `Tx` adds them, and its `TxReceiver` reads them.
 pub(crate) type NewWorkflows = Arc<Mutex<Vec<NewWorkflow>>>;
