@@ -73,10 +73,14 @@ impl Lane {
         })
     }
 
-    /// Returns the next page of all due journals.
-    pub(super) async fn list_due(&self, after: ListPosition) -> store::Result<DuePage> {
+    /// Returns the next page of the due journals.
+    pub(super) async fn list_due(
+        &self,
+        ages: AgeRange,
+        after: ListPosition,
+    ) -> store::Result<DuePage> {
         let journals = journals_of(self.engine.store())?;
-        let positions = journals.list_due(self.workflow, AgeRange::ALL, after, PAGE_SIZE);
+        let positions = journals.list_due(self.workflow, ages, after, PAGE_SIZE);
         let positions = positions.await?;
         let next = positions.last().copied();
         let next = next.filter(|_| positions.len() == PAGE_SIZE);

@@ -10,16 +10,11 @@ use tokio::{
 
 use super::lane::{Lane, PassStart, Source};
 use crate::{
-    clock, random,
-    store::{self, ListPosition, Scan, ScanSchedule, journals_of},
+    clock,
+    store::{self, ListPosition, Scan, ScanSchedule},
     telemetry::background::BackgroundTask,
 };
 
-const MIN_PAGE_SIZE: usize = 100;
-const MAX_PAGE_SIZE: usize = 1000;
-/// All replicas read the same list, so each one shuffles it, or they would all try the same journal
-/// next. A journal is overtaken by fewer than this many attempts in each slot.
-const SHUFFLED_PER_SLOT: usize = 16;
 /// While there is work, the worker polls up to this many times in one `worker_interval`.
 const BUSY_POLLS: u32 = 20;
 /// Limits the delay of a journal that a poll has missed, or that the worker could not take over.
@@ -60,42 +55,26 @@ pub(super) async fn poll(lane: &Arc<Lane>, more_work: &Notify) {
 /// the next pass, so that a pass ends and the worker comes back to all that it has missed. The cursor
 /// moves past journals that stay due, such as unreadable ones.
 ///
+/// All replicas walk the same list in the same order. They still share it, because the read of a
+/// journal that another replica has taken is cheap. Shuffling the list made two replicas no faster.
+///
 /// Returns the time of the slowest query.
 async fn pass(lane: &Arc<Lane>, scan: Scan) -> store::Result<Duration> {
-    let journals = journals_of(lane.engine.store())?;
-    let slots = lane.engine.settings.workflows.worker_concurrency;
-    let shuffled = slots * SHUFFLED_PER_SLOT;
-    let page_size = shuffled.clamp(MIN_PAGE_SIZE, MAX_PAGE_SIZE);
     let began_at = PassStart::default();
-    let mut after = ListPosition::START;
+    let mut next_page = Some(ListPosition::START);
     let mut slowest = Duration::ZERO;
-    loop {
+    while let Some(after) = next_page {
         let asked = clock::now();
-        let page = journals.list_due(lane.workflow, scan.ages(), after, page_size);
-        let mut page = page.await?;
+        let page = lane.list_due(scan.ages(), after).await?;
         slowest = slowest.max(asked.elapsed());
-        page.retain(|due| began_at.get().is_none_or(|began_at| due.time <= *began_at));
-        let next = page.last().copied().filter(|_| page.len() == page_size);
-        // The oldest journals of a pass always get the first slots.
-        let in_order = if after == ListPosition::START {
-            slots
-        } else {
-            0
-        };
-        for group in page
-            .get_mut(in_order..)
-            .unwrap_or_default()
-            .chunks_mut(shuffled)
-        {
-            group.sort_by_cached_key(|_| random::jitter());
-        }
-        for due in page {
+        for due in page.positions {
+            if began_at.get().is_some_and(|began_at| due.time > *began_at) {
+                return Ok(slowest);
+            }
             let source = Source::Listed(Arc::clone(&began_at));
             lane.spawn_attempt(due.key, source).await;
         }
-        let Some(next) = next else {
-            return Ok(slowest);
-        };
-        after = next;
+        next_page = page.next;
     }
+    Ok(slowest)
 }

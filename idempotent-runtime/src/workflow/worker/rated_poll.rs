@@ -1,7 +1,6 @@
 //! Lists the due journals of a workflow with a rate, oldest first.
 //!
-//! An early poll would only find more journals that wait for their turn. And replicas rarely begin
-//! an attempt at the same moment, so they need not shuffle the list.
+//! It never polls early, because that would only find more journals that wait for their turn.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +12,7 @@ use super::{
 };
 use crate::{
     clock,
-    store::{self, ListPosition},
+    store::{self, AgeRange, ListPosition},
     telemetry::background::BackgroundTask,
 };
 
@@ -41,12 +40,12 @@ async fn pass(lane: &Arc<Lane>) -> store::Result<()> {
     let mut next_page = Some(ListPosition::START);
     let mut catch_up_at = clock::after(CATCH_UP_INTERVAL);
     while let Some(after) = next_page {
-        let page = lane.list_due(after).await?;
+        let page = lane.list_due(AgeRange::ALL, after).await?;
         for due in &page.positions {
             lane.spawn_attempt(due.key, Source::Queued).await;
             if clock::now() >= catch_up_at {
-                let oldest = lane.list_due(ListPosition::START).await?.positions;
-                for missed in oldest.iter().take_while(|missed| *missed < due) {
+                let oldest = lane.list_due(AgeRange::ALL, ListPosition::START).await?;
+                for missed in oldest.positions.iter().take_while(|missed| *missed < due) {
                     lane.spawn_attempt(missed.key, Source::Queued).await;
                 }
                 catch_up_at = clock::after(CATCH_UP_INTERVAL);

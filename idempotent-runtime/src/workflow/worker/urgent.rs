@@ -14,7 +14,7 @@ use crate::{
     clock::UnixMillis,
     journal::Journal,
     key::StorageKey,
-    store::{self, Entry, ListPosition, StoreErrorKind},
+    store::{self, AgeRange, Entry, ListPosition, StoreErrorKind},
     telemetry::background::BackgroundTask,
 };
 
@@ -53,7 +53,7 @@ impl UrgentSearch<'_> {
         }
         let mut next_page = Some(self.searched);
         while let Some(after) = next_page {
-            let page = self.lane.list_due(after).await?;
+            let page = self.lane.list_due(AgeRange::ALL, after).await?;
             let keys: Vec<_> = page.positions.iter().map(|due| due.key).collect();
             if let Some(now) = self.continue_if_urgent(&keys).await?
                 && let Some(due) = (page.positions.iter()).rfind(|due| due.time + OVERLAP_MS <= now)

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use idempotent_runtime::{
-    MemoryStore,
-    testing::{Fault, Operation},
-};
+use idempotent_runtime::{MemoryStore, testing::Operation};
 use idempotent_tests::{
     provider::{Plan, is_refused},
     shop::{
@@ -54,43 +51,6 @@ pub(crate) async fn two_replicas_finish_a_backlog_and_run_each_workflow_once(sho
     let is_empty = async || front.journals().await.is_empty();
     eventually("all journals are closed", is_empty).await;
     assert_eq!(shop.provider.calls("charge"), 200);
-}
-
-#[tokio::test(start_paused = true)]
-async fn two_replicas_rarely_try_to_take_over_the_same_journal() {
-    const JOBS: usize = 2000;
-    let shop = slow_billing();
-    start_many(&shop.front(), "job", JOBS).await;
-    let workers = [shop.worker(), shop.worker()];
-    for worker in &workers {
-        for operation in [Operation::Read, Operation::Journal] {
-            let round_trip = Fault::DelayReply(Duration::from_millis(2));
-            worker.link.always(operation, round_trip);
-        }
-    }
-    sleep(MINUTE).await;
-    assert_eq!(shop.provider.calls("charge"), JOBS);
-    // A job has a takeover, two writes for its call, and its close.
-    let writes: usize = workers.iter().map(Replica::journal_writes).sum();
-    let lost_takeovers = writes - 4 * JOBS;
-    assert!(lost_takeovers < JOBS / 4, "{lost_takeovers}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_old_journal_is_overtaken_by_only_a_few_attempts_in_each_slot() {
-    let shop = slow_billing()
-        .with_settings(|settings| settings.workflows(|workflows| workflows.worker_concurrency(2)));
-    let front = shop.front();
-    start_many(&front, "old", 10).await;
-    settle().await;
-    start_many(&front, "new", 500).await;
-    let _worker = shop.worker();
-    shop.provider.wait_for_calls("charge", 2 + 2 * 16).await;
-    let calls = shop.provider.log();
-    let old = calls
-        .iter()
-        .filter(|call| call.order.number.starts_with("old"));
-    assert_eq!(old.count(), 10);
 }
 
 #[tokio::test(start_paused = true)]
