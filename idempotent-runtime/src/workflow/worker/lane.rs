@@ -19,7 +19,10 @@ use crate::{
     workflow::Registry,
 };
 
-pub(super) const PAGE_SIZE: usize = 100;
+/// No attempt begins while the worker waits for the next page, so a large page is faster.
+const PAGE_SIZE: usize = 1000;
+/// With a rate, a page lasts long enough anyway, and all its journals may be read at once.
+pub(super) const RATED_PAGE_SIZE: usize = 100;
 /// The backoff after this many failures in a row is still shorter than the default `worker_interval`.
 const MAX_QUICK_FAILURES: u32 = 3;
 
@@ -80,10 +83,14 @@ impl Lane {
         after: ListPosition,
     ) -> store::Result<DuePage> {
         let journals = journals_of(self.engine.store())?;
-        let positions = journals.list_due(self.workflow, ages, after, PAGE_SIZE);
+        let size = match self.turns {
+            Some(_) => RATED_PAGE_SIZE,
+            None => PAGE_SIZE,
+        };
+        let positions = journals.list_due(self.workflow, ages, after, size);
         let positions = positions.await?;
         let next = positions.last().copied();
-        let next = next.filter(|_| positions.len() == PAGE_SIZE);
+        let next = next.filter(|_| positions.len() == size);
         Ok(DuePage { positions, next })
     }
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
-use super::lane::{Lane, PAGE_SIZE, Source};
+use super::lane::{Lane, RATED_PAGE_SIZE, Source};
 use crate::{
     clock::UnixMillis,
     journal::Journal,
@@ -48,7 +48,7 @@ struct UrgentSearch<'a> {
 impl UrgentSearch<'_> {
     async fn round(&mut self) -> store::Result<()> {
         let found: Vec<_> = self.found.iter().copied().collect();
-        for keys in found.chunks(PAGE_SIZE) {
+        for keys in found.chunks(RATED_PAGE_SIZE) {
             self.continue_if_urgent(keys).await?;
         }
         let mut next_page = Some(self.searched);
