@@ -54,6 +54,23 @@ pub(crate) async fn two_replicas_finish_a_backlog_and_run_each_workflow_once(sho
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_oldest_journals_of_a_backlog_go_first() {
+    let shop = slow_billing()
+        .with_settings(|settings| settings.workflows(|workflows| workflows.worker_concurrency(2)));
+    let front = shop.front();
+    start_many(&front, "old", 10).await;
+    settle().await;
+    start_many(&front, "new", 500).await;
+    let _worker = shop.worker();
+    shop.provider.wait_for_calls("charge", 10).await;
+    let calls = shop.provider.log();
+    let old = calls
+        .iter()
+        .filter(|call| call.order.number.starts_with("old"));
+    assert_eq!(old.count(), 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_burst_of_starts_does_not_wait_for_the_next_poll() {
     let shop = billing(&Shop::on(MemoryStore::new()).with_defaults());
     let worker = shop.worker();
