@@ -41,6 +41,8 @@ pub mod tls;
 #[cfg(feature = "servers")]
 pub mod webdriver;
 pub mod proxy;
+#[cfg(feature = "servers")]
+pub mod black_hole;
 pub mod process;
 pub mod history;
 pub mod wait;

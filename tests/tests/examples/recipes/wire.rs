@@ -1,10 +1,6 @@
 //! The guide's recipe for a call to a bank that has no idempotency keys.
 
-use std::{
-    net::{SocketAddr, TcpStream},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     BoxError, Extension, Router,
@@ -17,13 +13,14 @@ use idempotent_runtime::{
     workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
+    black_hole::BlackHole,
     http::{keyed, send},
     log::Log,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 
 struct Bank {
     http: reqwest::Client,
@@ -255,15 +252,8 @@ async fn the_status_and_the_reason_of_a_refusal_are_logged() {
 
 #[tokio::test(start_paused = true)]
 async fn a_bank_that_drops_packets_needs_no_operator() {
-    // A listener drops packets while its queue of connections is full.
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let listener = socket.listen(1).unwrap();
-    let bank = listener.local_addr().unwrap();
-    let connect = || TcpStream::connect_timeout(&bank, Duration::from_millis(200)).ok();
-    let _queued: Vec<_> = std::iter::from_fn(connect).collect();
-
-    let (app, _) = app(bank);
+    let bank = BlackHole::start();
+    let (app, _) = app(bank.address);
     for _ in 0..2 {
         assert_eq!(send(&app, keyed("/", "k", "")).await.status, 502);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use idempotent_tests::{random::Random, wait::eventually};
+use idempotent_tests::{black_hole::BlackHole, random::Random, wait::eventually};
 use tokio::time::sleep;
 
 use super::shop::{POLLING, Shop};
@@ -66,6 +66,19 @@ async fn a_400_of_the_warehouse_refunds_an_order_only_if_no_parcel_can_have_left
         shop.pay(&shop.link(order).await, Method::Card).await;
         shop.until(order, state).await;
     }
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn a_warehouse_that_drops_packets_leaves_no_shipment_in_doubt() {
+    let warehouse = BlackHole::start();
+    let shop = Shop::with_warehouse(POLLING, Some(format!("http://{}", warehouse.address))).await;
+    let order = shop.order("tea").await;
+    let link = shop.link(order).await;
+    shop.pay(&link, Method::Card).await;
+    shop.until_stuck(&link, "error sending request").await;
+    shop.cancel_as_operator(&link).await;
+    shop.until(order, "refunded").await;
     shop.assert_books_balance().await;
 }
 

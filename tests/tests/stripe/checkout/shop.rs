@@ -46,12 +46,19 @@ pub(super) struct Shop {
     runtime: IdempotencyRuntime,
     client: Client,
     worker_interval: &'static str,
+    warehouse_url: String,
     database: PostgresDatabase,
 }
 
 impl Shop {
     /// Starts two replicas.
     pub(super) async fn start(worker_interval: &'static str) -> Self {
+        Self::with_warehouse(worker_interval, None).await
+    }
+
+    /// Without a `url`, the replicas use the warehouse of the `World`.
+    pub(super) async fn with_warehouse(worker_interval: &'static str, url: Option<String>) -> Self {
+        let world = World::start().await;
         let database = PostgresDatabase::new().await;
         let pool = database.pool(4);
         sqlx::raw_sql(SCHEMA).execute(&pool).await.unwrap();
@@ -59,7 +66,8 @@ impl Shop {
         let shop = Self {
             processes: Mutex::default(),
             log: Arc::default(),
-            world: World::start().await,
+            warehouse_url: url.unwrap_or_else(|| world.url.clone()),
+            world,
             runtime: runtime_without_worker(&pool).await.build().unwrap(),
             pool,
             client: Client::builder().no_proxy().build().unwrap(),
@@ -84,7 +92,7 @@ impl Shop {
             .env("STRIPE_SECRET_KEY", "sk_test_shop")
             .env("STRIPE_WEBHOOK_SECRET", WEBHOOK_SECRET)
             .env("SUCCESS_URL", "https://shop.test/thanks")
-            .env("WAREHOUSE_URL", &self.world.url)
+            .env("WAREHOUSE_URL", &self.warehouse_url)
             .env("IDEMPOTENCY_SETTINGS", settings.to_string())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
