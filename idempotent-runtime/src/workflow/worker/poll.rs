@@ -55,8 +55,8 @@ pub(super) async fn poll(lane: &Arc<Lane>, more_work: &Notify) {
 /// the next pass, so that a pass ends and the worker comes back to all that it has missed. The cursor
 /// moves past journals that stay due, such as unreadable ones.
 ///
-/// All replicas walk the same list in the same order. They still share it, because the read of a
-/// journal that another replica has taken is cheap. Shuffling the list made two replicas no faster.
+/// All replicas walk the same list, oldest first. They need not divide it, because the read of a
+/// journal that another replica has taken is cheap.
 ///
 /// Returns the time of the slowest query.
 async fn pass(lane: &Arc<Lane>, scan: Scan) -> store::Result<Duration> {

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use idempotent_runtime::{MemoryStore, testing::Operation};
+use idempotent_runtime::{
+    MemoryStore,
+    testing::{Fault, Operation},
+};
 use idempotent_tests::{
     provider::{Plan, is_refused},
     shop::{
@@ -51,6 +54,33 @@ pub(crate) async fn two_replicas_finish_a_backlog_and_run_each_workflow_once(sho
     let is_empty = async || front.journals().await.is_empty();
     eventually("all journals are closed", is_empty).await;
     assert_eq!(shop.provider.calls("charge"), 200);
+}
+
+/// Returns how many writes each replica has sent for a backlog, including its lost takeovers.
+async fn writes_for_backlog<const REPLICAS: usize>(jobs: usize) -> [usize; REPLICAS] {
+    let shop = slow_billing();
+    let front = shop.front();
+    start_many(&front, "job", jobs).await;
+    let workers = [(); REPLICAS].map(|()| shop.worker());
+    // With a round trip between the read and the takeover, both replicas can find a journal due.
+    let round_trip = Fault::Delay(Duration::from_millis(1));
+    for worker in &workers {
+        worker.link.always(Operation::Read, round_trip);
+        worker.link.always(Operation::Journal, round_trip);
+    }
+    sleep(MINUTE).await;
+    assert_eq!(shop.provider.calls("charge"), jobs);
+    workers.map(|worker| worker.journal_writes())
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_replicas_share_a_backlog_and_lose_few_takeovers_to_each_other() {
+    const JOBS: usize = 1200;
+    let [alone] = writes_for_backlog(JOBS).await;
+    let [first, second] = writes_for_backlog(JOBS).await;
+    assert!(first.min(second) > alone / 3, "{first} and {second}");
+    let lost_takeovers = first + second - alone;
+    assert!(lost_takeovers < JOBS / 4, "{lost_takeovers}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -200,6 +200,9 @@ async fn a_result_of_another_type_is_not_quoted_in_the_log_or_in_the_last_error(
     assert_eq!(log.with("ch_4242"), [""; 0]);
 }
 
+/// The worker lists 1,000 due journals at a time.
+const MORE_THAN_A_PAGE: usize = 1010;
+
 /// Abandons one more payment, which a new worker must finish within one interval.
 async fn assert_nothing_is_held_up(shop: &Shop) {
     let interval = Duration::from_secs(5);
@@ -224,7 +227,7 @@ async fn unreadable_inputs_and_unknown_workflows_hold_up_no_other_journal() {
         let shop = Shop::leased();
         shop.with_version(version)
             .front()
-            .abandon("new-", 300)
+            .abandon("new-", MORE_THAN_A_PAGE)
             .await;
         assert_nothing_is_held_up(&shop).await;
     }
@@ -235,7 +238,7 @@ async fn journals_in_an_unknown_format_hold_up_no_other_journal() {
     let store = LeasedStore::new();
     let shop = Shop::on(store.clone());
     let front = shop.front();
-    for order in front.abandon("new-", 300).await {
+    for order in front.abandon("new-", MORE_THAN_A_PAGE).await {
         let id = front.id(&order).await;
         let mut entry = store.get(&id).await.unwrap().unwrap();
         let Entry::Journal(journal) = &mut entry else {
@@ -247,7 +250,7 @@ async fn journals_in_an_unknown_format_hold_up_no_other_journal() {
         swap.await.unwrap();
     }
     assert_nothing_is_held_up(&shop).await;
-    assert_eq!(shop.provider.calls("ship"), 300 + 2);
+    assert_eq!(shop.provider.calls("ship"), MORE_THAN_A_PAGE + 2);
 }
 
 /// The runbook's way out of a divergence.
