@@ -40,6 +40,8 @@ pub struct Proxy {
 
 /// `sqlx` pings PostgreSQL with a single `Sync` message.
 const POOL_PING: &[u8] = b"S\0\0\0\x04";
+/// The store sends this query after slow batches, so it depends on the speed of the machine.
+const DISCARD_PLANS: &[u8] = b"Q\0\0\0\x12DISCARD PLANS\0";
 
 /// What happens to a connection whose reply was lost. It never carries another reply, because a
 /// network does not lose the middle of a stream.
@@ -282,7 +284,7 @@ impl Proxy {
     }
 
     /// How often a client has sent something after a reply of the server. Commands that are sent
-    /// together count once. The pings of a `sqlx` pool do not count.
+    /// together count once. The pings of a `sqlx` pool and the store's `DISCARD PLANS` do not count.
     #[must_use]
     pub fn round_trips(&self) -> usize {
         self.round_trips.load(Relaxed)
@@ -479,9 +481,10 @@ impl Connection {
                     self.preparations.fetch_add(1, Relaxed);
                 }
                 match request {
-                    POOL_PING => self.pings.fetch_add(1, Relaxed),
-                    _ => self.round_trips.fetch_add(1, Relaxed),
-                };
+                    DISCARD_PLANS => {}
+                    POOL_PING => _ = self.pings.fetch_add(1, Relaxed),
+                    _ => _ = self.round_trips.fetch_add(1, Relaxed),
+                }
             }
             if server.write_all(request).await.is_err() {
                 break;

@@ -360,11 +360,13 @@ async fn hundreds_of_renewals_share_a_round_trip_with_a_large_replay() {
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
     assert_completed(&store, 0..1, LARGE).await;
+    // A slow reply to so many writes makes the store discard its plans, on any machine.
+    proxy.delay_replies(Duration::from_millis(30));
     let renew = async |n| store.renew(&key(n), claim(token(n))).await;
     eventually("all need one round trip", async || {
         let before = proxy.round_trips();
-        let (renewals, replays) =
-            join(join_all((1..500).map(renew)), claim_all(&store, 0..1)).await;
+        let writes = join(join_all((1..500).map(renew)), claim_all(&store, 0..1));
+        let (renewals, replays) = enqueue(writes).await;
         let is_replayed = matches!(replays[..], [Ok(ClaimOutcome::Completed(_))]);
         renewals.iter().all(Result::is_ok) && is_replayed && proxy.round_trips() == before + 1
     })
