@@ -173,10 +173,10 @@ async fn starts_cost_one_round_trip_and_up_to_two_more_for_roles() {
         let mut round_trips = async |path, script: &str| {
             let mut least = usize::MAX;
             for key in keys.by_ref().take(5) {
-                let before = proxy.round_trips() - proxy.pings();
+                let before = proxy.round_trips();
                 let reply = shop.send(path, Some(&key), script).await;
                 assert!(reply.status.is_success(), "{reply:?}");
-                least = least.min(proxy.round_trips() - proxy.pings() - before);
+                least = least.min(proxy.round_trips() - before);
             }
             least
         };
