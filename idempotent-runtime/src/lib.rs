@@ -78,7 +78,7 @@
 //! | same key, different payload (compared byte for byte) | The request gets a 422. |
 //! | the store is down | A request with a key gets a 503, and the handler doesn't run. |
 //! | client disconnects | If the request has a key, a running handler and its middleware still finish. |
-//! | no key | The handler runs. With the `required` option, the request gets a 400 instead. |
+//! | no key | The handler runs. With the `required` or `workflow` option, the request gets a 400 instead. |
 //!
 //! The [attribute's options][Options] change most of these defaults for one handler.
 //!
